@@ -53,6 +53,11 @@ class Home:
     path: Path
 
     @property
+    def is_local_federation(self) -> bool:
+        """Whether this is the centre of a running ``fl up``."""
+        return (self.path.resolve().parent / FEDERATION).exists()
+
+    @property
     def root(self) -> Path:
         """The directory that ``$STATE_DIR`` stands for: this one, or that of the ``fl up`` that it is part of."""
         path = Path(os.path.abspath(self.path))

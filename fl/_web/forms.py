@@ -56,7 +56,7 @@ State = Mapping[str, object]
 """What a form assumes, by label. Values are compared and shown as text."""
 
 _VALID_KEY = re.compile(r"[A-Za-z0-9_-]{32,64}")
-_LOCAL_ADDRESS = re.compile(r"/(?!/)[!-\[\]-~]{0,2000}")
+_LOCAL_ADDRESS = re.compile(r"/(?!/)[!-\[\]-~]{0,499}")
 _HIDDEN = Markup('<input type="hidden" name="{}" value="{}">')
 
 

@@ -127,8 +127,9 @@ def _is_same(candidate: _PageForm, form: Form) -> bool:
     if form.action not in (urllib.parse.unquote(address) for address in addresses if address):
         return False
     hidden = [control for control in candidate.controls if control.attributes.get("type") == "hidden"]
+    entered = [(name, value.splitlines()) for name, value in form.entered]  # a browser changes line endings
     return all(
-        (control.field, control.attributes.get("value") or "") in form.entered
+        (control.field, (control.attributes.get("value") or "").splitlines()) in entered
         for control in hidden
         if control.field not in forms.OWN_FIELDS
     )

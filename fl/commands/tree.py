@@ -55,6 +55,7 @@ SOURCES: Mapping[str, str] = {
     "server status": "server.commands.status:status",
     "server site": "server.commands.sites:app",
     "server user": "server.commands.access.user:app",
+    "server dashboard": "server.commands.access.dashboard:dashboard",
     "server audit": "server.commands.access.audit:app",
     "server roster": "server.commands.centre._roster:app",
     "server roster init": "fl.commands.roster:init",

@@ -230,7 +230,7 @@ class PipelineActions:
 
     def _publish(self, project: str, name: str) -> None:
         self._context.publish("pipeline", name, project)
-        self._context.poke()
+        self._context.store.after_commit(self._context.poke)
 
 
 def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, actor: Actor, source: str) -> Change:

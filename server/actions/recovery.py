@@ -38,7 +38,19 @@ from server.store import Store, audit, backup_log
 from server.store._totals import count_run_failure
 from server.store.audit import Actor
 from server.store.rows import find, record_site_event
-from server.store.tables import AccessToken, Audit, DeviceLogin, Key, Run, Site, Token, Use, User, WebSession
+from server.store.tables import (
+    AccessToken,
+    Audit,
+    DeviceLogin,
+    Key,
+    Run,
+    SignInLink,
+    Site,
+    Token,
+    Use,
+    User,
+    WebSession,
+)
 
 if TYPE_CHECKING:
     from server.actions import Actions
@@ -250,6 +262,7 @@ def _suspend_sites(session: Session, registry: Registry, actor: Actor) -> None:
 def _suspend_users(session: Session, actor: Actor) -> None:
     session.execute(delete(WebSession))
     session.execute(delete(DeviceLogin))
+    session.execute(delete(SignInLink))
     for user in session.scalars(select(User).where(User.disabled_s.is_(None)).order_by(User.name)).all():
         user.disabled_s = time.time()  # unlike ``user.disable``, this keeps the tokens
         audit.append(session, actor, "user.suspend", user.name)

@@ -169,8 +169,9 @@ class ReleaseActions:
             raise ConfigError(f"the release has size_bytes = {size_bytes}, but its artifact has {found} bytes")
 
     def _changed(self, alias: str) -> None:
-        self._context.live.publish("audit", alias)
-        self._context.poke()
+        context = self._context
+        context.store.after_commit(lambda: context.live.publish("audit", alias))
+        context.store.after_commit(context.poke)
 
 
 def withdraw_model(session: Session, actor: Actor, project: str, alias: str, model: int, now_s: float) -> None:

@@ -90,10 +90,18 @@ class RetentionActions:
         return Deleter(self._context.store, self._context.home, self.policy().keep_tag, visible)
 
     def _purged(self, deletion: _Removal, run: str) -> _Removal:
-        context, until_s, is_done = self._context, time.monotonic() + PURGE_FOR_S, False
-        try:
-            if not self.is_replica:
+        """Remove the data, but never before the deletion is committed: inside a longer transaction, it is pending."""
+        is_done = False
+
+        def remove_data() -> None:
+            nonlocal is_done
+            context = self._context
+            until_s = time.monotonic() + PURGE_FOR_S
+            try:
                 is_done = purge(context.store, context.home, run, context.now(), lambda: time.monotonic() > until_s)
-        except StorageError as err:  # the deletion is committed, and the retention thread tries again
-            log.warning("could not remove the data of run %s yet: %s", run, err.message)
+            except StorageError as err:  # the deletion is committed, and the retention thread tries again
+                log.warning("could not remove the data of run %s yet: %s", run, err.message)
+
+        if not self.is_replica:
+            self._context.store.after_commit(remove_data)
         return dataclasses.replace(deletion, is_pending=not is_done)

@@ -269,7 +269,7 @@ class RunActions:
             MissingPermissionError: If the user may not submit code.
             ConfigError: If the bundle is invalid, or this centre cannot confine it.
         """
-        is_trusted = actor.via == "cli" and uploaded_tasks._is_local_federation(self._context.home)
+        is_trusted = actor.via == "cli" and self._context.home.is_local_federation
         if not is_trusted:
             self._check_may_upload(actor, "app")
         app = fab.uploaded(bundle, changes, secagg=self._context.home.secagg)

@@ -151,6 +151,8 @@ class SiteActions:
             merged = {key: value for key, value in {**before, **labels}.items() if value is not None}
             if len(merged) > max(names.MAX_LABELS, len(before)):
                 raise ConfigError(f"{site} would have {len(merged)} labels, but the limit is {names.MAX_LABELS}")
+            if merged == before:
+                return
             row.labels, row.holds_until_s = json.dumps(merged, sort_keys=True), 0.0
             audit.append(session, actor, "site.label", site, before={"labels": before}, after={"labels": merged})
         self._context.publish("site", site)
@@ -164,9 +166,17 @@ class SiteActions:
         return self._apply(site)
 
     def _apply(self, site: str) -> list[str]:
-        """Update the roster and SuperLink's nodes, where reachable, and notify the gateway."""
-        self._registrar.registry.changed()
-        lines = self._registrar.apply()
+        """Update the roster and SuperLink's nodes, where reachable, and notify the gateway.
+
+        Inside a longer transaction, this follows its commit, and so returns no messages.
+        """
+        lines: list[str] = []
+
+        def apply() -> None:
+            self._registrar.registry.changed()
+            lines.extend(self._registrar.apply())
+
+        self._context.store.after_commit(apply)
         self._context.publish("site", site)
         return lines
 

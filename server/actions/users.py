@@ -126,7 +126,8 @@ class UserActions:
             if projects is not None:
                 user.projects = json.dumps(check_projects(projects))
             after = {"role": role, "projects": json.loads(user.projects)}
-            audit.append(session, actor, "user.role", name, before=before, after=after | _still_valid(created))
+            if after != before:
+                audit.append(session, actor, "user.role", name, before=before, after=after | _still_valid(created))
         return created
 
     def set_permission(self, actor: Actor, name: str, permission: str, *, is_granted: bool) -> None:
@@ -139,7 +140,10 @@ class UserActions:
             raise unknown("permission", permission[:80], [SUBMIT_CODE])
         with self.store.write() as session:
             user = find_user(session, name)
-            before, user.may_submit_code = user.may_submit_code, is_granted
+            before = user.may_submit_code
+            if is_granted == before:
+                return
+            user.may_submit_code = is_granted
             action = "user.grant" if is_granted else "user.revoke"
             audit.append(session, actor, action, name, before={permission: before}, after={permission: is_granted})
 

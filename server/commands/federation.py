@@ -102,6 +102,7 @@ def up(
         _announce(what, home, given, has_task=task is not None)
     with console.busy("importing Flower"):
         from fl.data.partitioning import SplitConfig
+        from server.commands.access import dashboard
         from server.flower.fab import parse_overrides
         from server.local import FederationConfig, LocalFederation, _flower_cli
         from server.local._population import with_sites
@@ -151,6 +152,7 @@ def up(
         for site, server in federation.model_servers.items() if serve_key else ():
             console.say(f"{site} serves models at {server['url']}, with the token in {server['token_file']}")
         console.say(f"the control plane is at {federation.control_plane_url}")
+        dashboard.announce(federation.server)
         flower_home = shlex.quote(str(federation.home / _flower_cli.DIRECTORY))
         console.say(f"run a Flower app with: FLWR_HOME={flower_home} flwr run . --stream")
         console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")

@@ -14,7 +14,7 @@ from fl.journal.event_log import load_config
 from fl.runfile import RunConfig
 from fl.runfile._effects import evaluates_at_centre
 from fl.system import confinement
-from server.home import FEDERATION, Home
+from server.home import Home
 from server.settings.projects import grants_of
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ def check_confinement(home: Home, kind: str = "task", *, config: RunConfig | Non
     refused = f"uploaded {kind}s"
     hint = f"an admin can review the {kind} and submit it on the centre's host"
     reason = ""
-    if _is_local_federation(home):
+    if home.is_local_federation:
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
     elif config is None:
         reason = confinement.unavailable_reason(home.path)
@@ -80,11 +80,7 @@ def prepare(home: Home, journal: Path, project: str) -> None:
 
 def _log_refusals(home: Home) -> None:
     """Warn, when the centre starts, of the uploads that this machine makes it refuse."""
-    if _is_local_federation(home):  # it refuses uploads on every machine
+    if home.is_local_federation:  # it refuses uploads on every machine
         return
     if reason := confinement.unavailable_reason(home.path):
         log.warning("this centre refuses uploaded apps, and uploaded tasks with evaluation.centre_every: %s", reason)
-
-
-def _is_local_federation(home: Home) -> bool:
-    return (home.path.resolve().parent / FEDERATION).exists()

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import time
 import urllib.parse
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
 from fl.errors import InputError
 from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
@@ -26,10 +28,12 @@ from server.settings.access import ROLES
 from server.settings.projects import ALL_PROJECTS
 from server.store import token_origins
 from server.views import projects as views
-from server.views.model.models import TokenRow, token_rows, users
+from server.views.model.models import TokenRow, UserRow, token_rows, users
 from server.views.page import NotFoundError
 from server.views.site.invitations import invitations
-from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web import form_states
+from server.web.forms import AdminForm, SiteOperatorForm, UserForm
+from server.web.page import authenticate_view, number, redirect_with_message, render
 
 router = APIRouter(prefix="/admin")
 
@@ -60,18 +64,23 @@ def show_users(request: Request) -> Response:
 
 @router.post("/users")
 def add_user(
-    request: Request, csrf: Text = "", name: Text = "", role: Text = "viewer", project: Projects = None
+    request: Request, form: AdminForm, name: Text = "", role: Text = "viewer", project: Projects = None
 ) -> Response:
     """Create a user, and show their first access token."""
-    current, context, name = _admin(request, csrf), context_of(request), name.strip()
+    current = form.current
+    actions = context_of(request).actions.users
+    name = name.strip()
+
+    def act() -> Response:
+        actions.add_user(current.actor, name, role, _chosen(role, project))
+        token = actions.add_token(current.actor, name, "first")
+        return render(request, "admin_token.html", current, access=token)
+
     try:
-        with context.store.write():
-            context.actions.users.add_user(current.actor, name, role, _chosen(role, project))
-            token = context.actions.users.add_token(current.actor, name, "first")
+        return form.apply(act)
     except InputError as err:
-        form = {"name": name, "role": role, "projects": project or ()}
-        return _users_page(request, current, status=INVALID, error=err, form=form)
-    return render(request, "admin_token.html", current, access=token)
+        entered = {"name": name, "role": role, "projects": project or ()}
+        return _users_page(request, current, status=INVALID, error=err, form=entered)
 
 
 @router.get("/users/{name}")
@@ -80,49 +89,91 @@ def show_user(request: Request, name: str) -> Response:
     return _user_page(request, _admin(request), name)
 
 
-@router.post("/users/{name}/{change}")
-def change_user(
-    request: Request,
-    name: str,
-    change: Literal["access", "disable", "enable", "token", "revoke"],
-    csrf: Text = "",
-    role: Text = "",
-    project: Projects = None,
-    submit_code: Text = "",
-    purpose: Text = "",
-    days: Text = f"{TOKEN_DAYS:.0f}",
-    token: Text = "",
-    with_created: Text = "",
+@router.post("/users/{name}/access")
+def save_access(
+    request: Request, form: AdminForm, name: str, role: Text = "", project: Projects = None, submit_code: Text = ""
 ) -> Response:
-    """Change a user's access, disable or enable them, or create or revoke one of their tokens."""
-    current, actions = _admin(request, csrf), context_of(request).actions.users
-    others: Sequence[TokenRow] = ()
+    """Change a user's role, projects and permissions."""
+    current = form.current
+    actions = context_of(request).actions.users
+
+    def act() -> Response:
+        others: Sequence[TokenRow] = ()
+        if role:  # the form has none if the identity provider decides it
+            others = actions.set_role(current.actor, name, role, _chosen(role, project))
+        actions.set_permission(current.actor, name, SUBMIT_CODE, is_granted=bool(submit_code))
+        is_demoted = name == current.name and role not in ("", "admin")
+        path = "/" if is_demoted else _user_path(name)
+        return redirect_with_message(path, "The access is saved." + _describe_created(others))
+
+    return _change_user(request, form, name, act, lambda session: form_states.access(_user(session, name)))
+
+
+@router.post("/users/{name}/token")
+def add_token(
+    request: Request, form: AdminForm, name: str, purpose: Text = "", days: Text = f"{TOKEN_DAYS:.0f}"
+) -> Response:
+    """Create an access token, and show it."""
+
+    def act() -> Response:
+        valid_days = number(days, "the validity in days", least=1, most=int(MAX_TOKEN_DAYS))
+        token = context_of(request).actions.users.add_token(form.current.actor, name, purpose, days=valid_days)
+        return render(request, "admin_token.html", form.current, access=token)
+
+    return _change_user(request, form, name, act, lambda session: form_states.access(_user(session, name)))
+
+
+@router.post("/users/{name}/revoke")
+def revoke_token(request: Request, form: AdminForm, name: str, token: Text = "", with_created: Text = "") -> Response:
+    """Revoke one of a user's tokens."""
+
+    def state(session: Session) -> State:
+        found = next((row for row in _user(session, name).tokens if row.id == token), None)
+        return form_states.revocation(found) if found else {}
+
+    def act() -> Response:
+        actions = context_of(request).actions.users
+        others = actions.revoke_token(form.current.actor, name, token, with_created=bool(with_created))
+        message = "The token is revoked. Its sessions have ended." + _describe_created(others)
+        return redirect_with_message(_user_path(name), message)
+
+    return _change_user(request, form, name, act, state)
+
+
+@router.post("/users/{name}/{change}")
+def switch_user(request: Request, form: AdminForm, name: str, change: Literal["disable", "enable"]) -> Response:
+    """Disable or enable a user."""
+    actions = context_of(request).actions.users
+
+    def act() -> Response:
+        if change == "enable":
+            actions.enable_user(form.current.actor, name)
+            return redirect_with_message(_user_path(name), "The user is enabled, and needs a new token.")
+        others = actions.disable_user(form.current.actor, name)
+        message = "The user is disabled, and their tokens are revoked." + _describe_created(others)
+        return redirect_with_message(_user_path(name), message)
+
+    return _change_user(request, form, name, act, lambda session: form_states.account(_user(session, name)))
+
+
+def _change_user(
+    request: Request, form: UserForm, name: str, act: Callable[[], Response], state: Callable[[Session], State]
+) -> Response:
     try:
-        match change:
-            case "access":
-                with actions.store.write():
-                    if role:  # the form has none if the identity provider decides it
-                        others = actions.set_role(current.actor, name, role, _chosen(role, project))
-                    actions.set_permission(current.actor, name, SUBMIT_CODE, is_granted=bool(submit_code))
-                message = "The access is saved."
-            case "disable":
-                others = actions.disable_user(current.actor, name)
-                message = "The user is disabled, and their tokens are revoked."
-            case "enable":
-                actions.enable_user(current.actor, name)
-                message = "The user is enabled, and needs a new token."
-            case "revoke":
-                others = actions.revoke_token(current.actor, name, token, with_created=bool(with_created))
-                message = "The token is revoked. Its sessions have ended."
-            case "token":
-                valid_days = number(days, "the validity in days", least=1, most=int(MAX_TOKEN_DAYS))
-                created = actions.add_token(current.actor, name, purpose, days=valid_days)
-                return render(request, "admin_token.html", current, access=created)
+        return form.apply(act, state=state)
     except InputError as err:
-        return _user_page(request, current, name, status=INVALID, error=err)
-    message += _describe_created(others)
-    is_demoted = name == current.name and change == "access" and role not in ("", "admin")
-    return redirect_with_message("/" if is_demoted else f"/admin/users/{urllib.parse.quote(name)}", message)
+        return _user_page(request, form.current, name, status=INVALID, error=err)
+
+
+def _user_path(name: str) -> str:
+    return f"/admin/users/{urllib.parse.quote(name)}"
+
+
+def _user(session: Session, name: str) -> UserRow:
+    user = next((user for user in users(session) if user.name == name), None)
+    if user is None:
+        raise NotFoundError(f"no user {name[:64]}", hint="fl server user list")
+    return user
 
 
 def _describe_created(tokens: Sequence[TokenRow]) -> str:
@@ -145,9 +196,7 @@ def _users_page(request: Request, current: CurrentUser, **facts: Any) -> Respons
 
 def _user_page(request: Request, current: CurrentUser, name: str, **facts: Any) -> Response:
     with context_of(request).store.read() as session:
-        user = next((user for user in users(session) if user.name == name), None)
-        if user is None:
-            raise NotFoundError(f"no user {name[:64]}", hint="fl server user list")
+        user = _user(session, name)
         now_s = time.time()
         created = token_rows(session, token_origins.created_by(session, find_user(session, name), now_s), now_s)
     facts = {"error": None, "created": created, "days": TOKEN_DAYS, "max_days": MAX_TOKEN_DAYS} | facts
@@ -173,15 +222,19 @@ def show_projects(request: Request) -> Response:
 
 
 @router.post("/projects")
-def add_project(request: Request, csrf: Text = "", name: Text = "", description: Description = "") -> Response:
+def add_project(request: Request, form: AdminForm, name: Text = "", description: Description = "") -> Response:
     """Create a project."""
-    current, name = _admin(request, csrf), name.strip()
+    name = name.strip()
+
+    def act() -> Response:
+        context_of(request).actions.projects.create(form.current.actor, name, description)
+        return redirect_with_message(f"/admin/projects/{name}", "The project is created.")
+
     try:
-        context_of(request).actions.projects.create(current.actor, name, description)
+        return form.apply(act)
     except InputError as err:
-        form = {"name": name, "description": description}
-        return _projects_page(request, current, status=INVALID, error=err, form=form)
-    return redirect_with_message(f"/admin/projects/{name}", "The project is created.")
+        entered = {"name": name, "description": description}
+        return _projects_page(request, form.current, status=INVALID, error=err, form=entered)
 
 
 @router.get("/projects/{name}")
@@ -193,15 +246,23 @@ def show_project(request: Request, name: str) -> Response:
 @router.post("/projects/{name}/{change}")
 def change_project(
     request: Request,
+    form: AdminForm,
     name: str,
     change: Literal["describe", "archive", "unarchive", "add", "remove"],
-    csrf: Text = "",
     description: Description = "",
     user: Text = "",
 ) -> Response:
     """Describe, archive or unarchive a project, or add or remove a member."""
-    current, actions = _admin(request, csrf), context_of(request).actions.projects
-    try:
+    current, context = form.current, context_of(request)
+    actions = context.actions.projects
+
+    def state(session: Session) -> State:
+        if change in ("add", "remove"):  # these leave the other members alone
+            return {}
+        project = views.project(session, server_config(context.home), name)
+        return form_states.description(project) if change == "describe" else form_states.archiving(project)
+
+    def act() -> Response:
         if change == "describe":
             actions.update(current.actor, name, description=description)
             message = "The description is saved."
@@ -211,9 +272,12 @@ def change_project(
         else:
             actions.set_member(current.actor, name, user, is_member=change == "add")
             message = f"{user} is {'now' if change == 'add' else 'no longer'} a member."
+        return redirect_with_message(f"/admin/projects/{name}", message)
+
+    try:
+        return form.apply(act, state=state)
     except InputError as err:
         return _project_page(request, current, name, status=INVALID, error=err)
-    return redirect_with_message(f"/admin/projects/{name}", message)
 
 
 def _projects(request: Request) -> tuple[views.ProjectRow, ...]:
@@ -248,21 +312,29 @@ def show_invitations(request: Request, after: Annotated[str, Query(max_length=63
 @router.post("/invitations/{change}")
 def change_invitation(
     request: Request,
-    change: Literal["invite", "reinvite", "withdraw"],
-    csrf: Text = "",
+    form: SiteOperatorForm,
+    change: Literal["invite", "reinvite", "replace", "withdraw"],
     site: Text = "",
     hours: Text = "",
 ) -> Response:
-    """Invite a new or an existing site and show its join token, or withdraw an invitation."""
-    current, actions, site = authenticate_form(request, csrf), context_of(request).actions.sites, site.strip()
-    current.check_sites()
-    try:
+    """Invite a new or an existing site and show its join token, or replace or withdraw a listed invitation."""
+    current = form.current
+    actions = context_of(request).actions.sites
+    site = site.strip()
+
+    def state(session: Session) -> State:
+        return form_states.join_tokens(session, [site])[site] if change in ("replace", "withdraw") else {}
+
+    def act() -> Response:
         if change == "withdraw":
             actions.withdraw_invitation(current.actor, site)
             return redirect_with_message("/admin/invitations", f"The join token of {site} is withdrawn.")
         valid_hours = number(hours, "the validity in hours", least=1, most=MAX_INVITATION_HOURS) if hours else None
         invite = actions.invite if change == "invite" else actions.reinvite
         return _join_token_page(request, current, invite(current.actor, site, hours=valid_hours))
+
+    try:
+        return form.apply(act, state=state)
     except InputError as err:
         return _invitations_page(request, current, "", status=INVALID, error=err, form={"site": site, "hours": hours})
 
@@ -275,13 +347,11 @@ def _invitations_page(request: Request, current: CurrentUser, after: str, **fact
     context = context_of(request)
     with context.store.read() as session:
         found = invitations(session, time.time(), after=after)
-    facts = {"error": None, "form": {"site": "", "hours": ""}} | facts
+        token_states = form_states.join_tokens(session, [row.site for row in found.items])
+    facts = {"error": None, "form": {"site": "", "hours": ""}, "token_states": token_states} | facts
     default_hours = context.actions.registrar.enrolment.token_hours
     return render(request, "admin_invitations.html", current, invitations=found, default_hours=default_hours, **facts)
 
 
-def _admin(request: Request, csrf: str | None = None) -> CurrentUser:
-    """Authenticate an admin's page view, or with ``csrf`` their form."""
-    current = authenticate_view(request) if csrf is None else authenticate_form(request, csrf)
-    current.check("admin")
-    return current
+def _admin(request: Request) -> CurrentUser:
+    return authenticate_view(request, role="admin")

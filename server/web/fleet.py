@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl.errors import InputError
 from fl.report import formatting
 from server.api.context import context_of
-from server.api.routes.sites import _actions_on, labels_from
+from server.api.routes.sites import labels_from
 from server.views import health
 from server.views.model import releases
 from server.views.site import fleet as views
 from server.views.site import history
 from server.views.usage import usage
+from server.web import form_states
+from server.web.forms import SiteOperatorForm
 from server.web.history import fleet_section, percent, select_range, site_section
-from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
+from server.web.page import authenticate_view, redirect_with_message, render
 from server.web.releases import site_rows
 
 router = APIRouter()
@@ -118,28 +119,32 @@ def show_site(request: Request, site: str) -> Response:
 
 @router.post("/sites/{site}/{change}")
 def change_site(
-    request: Request, site: str, change: str, csrf: Text = "", reason: Text = "", fingerprint: Text = ""
+    request: Request,
+    form: SiteOperatorForm,
+    site: str,
+    change: Literal["approve", "refuse", "quarantine", "release", "revoke"],
+    reason: Text = "",
+    fingerprint: Text = "",
 ) -> Response:
     """Approve, reject, quarantine, release or revoke a site."""
-    current = authenticate_form(request, csrf)
-    current.check_sites()
-    actions = _actions_on(request, current, site)
-    match change:
-        case "approve":
-            actions.approve(current.actor, site, fingerprint)
-        case "refuse":
-            actions.refuse(current.actor, site, reason)
-        case "quarantine":
-            actions.quarantine(current.actor, site, reason)
-        case "release":
-            actions.release(current.actor, site)
-        case "revoke":
-            actions.revoke(current.actor, site, reason)
-        case _:
-            raise InputError(
-                f"unknown site action {change[:40]!r}", hint="approve, refuse, quarantine, release, revoke"
-            )
-    return redirect_with_message(f"/sites/{site}", f"Site {site} {_DONE[change]}.")
+    actor = form.current.actor
+    actions = context_of(request).actions.sites
+
+    def act() -> Response:
+        match change:
+            case "approve":
+                actions.approve(actor, site, fingerprint)
+            case "refuse":
+                actions.refuse(actor, site, reason)
+            case "quarantine":
+                actions.quarantine(actor, site, reason)
+            case "release":
+                actions.release(actor, site)
+            case "revoke":
+                actions.revoke(actor, site, reason)
+        return redirect_with_message(f"/sites/{site}", f"Site {site} {_DONE[change]}.")
+
+    return form.apply(act, state=lambda session: form_states.admission(views.site(session, time.time(), site)))
 
 
 def _format_facts(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -16,11 +16,10 @@ from server.api.errors import SignInError
 from server.api.flower_control import LOGIN_PAGE, public_address
 from server.views.model.models import users
 from server.views.run.flower_cli import federation_of
-from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
+from server.web.forms import ViewerForm
+from server.web.page import authenticate_view, redirect_with_message, render
 
 router = APIRouter()
-
-Csrf = Annotated[str, Form(max_length=128)]
 
 
 @router.get("/flwr")
@@ -42,11 +41,14 @@ def show_settings(request: Request) -> Response:
 
 
 @router.post("/flwr/revoke")
-def revoke_login(request: Request, token: Annotated[str, Form(pattern="^[0-9a-f]{12}$")], csrf: Csrf = "") -> Response:
+def revoke_login(request: Request, form: ViewerForm, token: Annotated[str, Form(pattern="^[0-9a-f]{12}$")]) -> Response:
     """Revoke the token of one of the user's logins."""
-    current = authenticate_form(request, csrf)
-    context_of(request).actions.users.revoke_token(current.actor, current.name, token)
-    return redirect_with_message("/flwr", "The login is revoked.")
+
+    def act() -> Response:
+        context_of(request).actions.users.revoke_token(form.current.actor, form.current.name, token)
+        return redirect_with_message("/flwr", "The login is revoked.")
+
+    return form.apply(act)
 
 
 @router.get(LOGIN_PAGE)
@@ -63,15 +65,19 @@ def show_login(request: Request, code: Annotated[str, Query(max_length=32)] = ""
 @router.post(LOGIN_PAGE)
 def decide_login(
     request: Request,
+    form: ViewerForm,
     code: Annotated[str, Form(max_length=32)],
     decision: Annotated[Literal["approve", "deny"], Form()],
-    csrf: Csrf = "",
 ) -> Response:
     """Approve or deny a login request."""
-    current, is_approved = authenticate_form(request, csrf), decision == "approve"
-    DeviceLogins(context_of(request).actions.users).decide(current.actor, code, is_approved=is_approved)
-    message = "The login is approved. Return to your terminal." if is_approved else "The login is denied."
-    return redirect_with_message("/flwr", message)
+    is_approved = decision == "approve"
+
+    def act() -> Response:
+        DeviceLogins(context_of(request).actions.users).decide(form.current.actor, code, is_approved=is_approved)
+        message = "The login is approved. Return to your terminal." if is_approved else "The login is denied."
+        return redirect_with_message("/flwr", message)
+
+    return form.apply(act)
 
 
 def _may_submit(request: Request, current: CurrentUser) -> bool:

@@ -7,7 +7,9 @@ from typing import Annotated
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
 from fl.errors import FLError
 from fl.metrics import APPROXIMATE_AUROC, main_metric
 from fl.report import formatting
@@ -18,7 +20,9 @@ from server.store import audit
 from server.views.model import model_card, releases
 from server.views.model import models as views
 from server.views.model.serving_status import PHASES, name_of
-from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web import form_states
+from server.web.forms import OperatorForm
+from server.web.page import authenticate_view, number, redirect_with_message, render
 from server.web.releases import MAX_SITES, _worst_level, panel
 
 router = APIRouter()
@@ -51,11 +55,13 @@ def show_model(request: Request, reference: str, project: str = "") -> Response:
     current, context = authenticate_view(request), context_of(request)
     with context.store.read() as session:
         card = model_card.card(session, context.home, reference, time.time(), project=project, visible=current.visible)
+        aliases = views.aliases(session, visible=(card.model.project,))
     return render(
         request,
         "model.html",
         current,
         card=card,
+        project_aliases=aliases,
         key_metrics=key_metrics(card.model),
         metric_names=sorted_metrics(name for values in card.model.metrics.values() for name in values),
         places={place: title for place, title in formatting.PLACES.items() if place in card.model.metrics},
@@ -87,24 +93,43 @@ def key_metrics(model: views.ModelRow) -> list[tuple[str, str]]:
 
 
 @router.post("/models/promote")
-def promote(request: Request, csrf: Field = "", model: Field = "", name: Field = "") -> Response:
+def promote(request: Request, form: OperatorForm, model: Field = "", name: Field = "") -> Response:
     """Point an alias at a model."""
-    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
-    with context.store.read() as session:
-        found = views.model(
-            session, context.home, str(number(model, "model", least=1, most=2**31 - 1)), visible=current.visible
-        )
-    context.actions.models.set_alias(current.actor, name, found.number)
-    return redirect_with_message("/models", f"Alias {name} is model {found.number}.")
+    current, context = form.current, context_of(request)
+    wanted = number(model, "model", least=1, most=2**31 - 1)
+
+    def replaced_alias(session: Session) -> views.AliasRow | None:
+        found = views.model(session, context.home, str(wanted), visible=current.visible)
+        return views.find_alias(session, name, project=found.project)
+
+    def state(session: Session) -> State:
+        alias = replaced_alias(session)
+        return form_states.promotion([alias] if alias else [])
+
+    def act() -> Response:
+        with context.store.read() as session:
+            alias = replaced_alias(session)
+        context.actions.models.set_alias(current.actor, name, wanted, expected=alias.model if alias else 0)
+        return redirect_with_message("/models", f"Alias {name} was set to model {wanted}.")
+
+    return form.apply(act, state=state)
 
 
 @router.post("/models/roll-back")
-def roll_back(request: Request, csrf: Field = "", name: Field = "", project: Field = "") -> Response:
+def roll_back(request: Request, form: OperatorForm, name: Field = "", project: Field = "") -> Response:
     """Point an alias at its previous model."""
-    current = authenticate_form(request, csrf, role="operator")
-    project = check_alias(request, current, name, must_exist=True, project=project)
-    context_of(request).actions.models.roll_back_alias(current.actor, name, project)
-    return redirect_with_message("/models", f"Alias {name} was rolled back.")
+    current = form.current
+
+    def state(session: Session) -> State:
+        alias = views.find_alias(session, name, project=project, visible=current.visible)
+        return form_states.rollback(alias) if alias else {}
+
+    def act() -> Response:
+        owner = check_alias(request, current, name, must_exist=True, project=project)
+        context_of(request).actions.models.roll_back_alias(current.actor, name, owner)
+        return redirect_with_message("/models", f"Alias {name} was rolled back.")
+
+    return form.apply(act, state=state)
 
 
 @router.get("/audit")

@@ -27,7 +27,7 @@ from server.api.errors import ForbiddenError, SignInError
 from server.settings.access import Role
 from server.views._advice import action_of
 from server.views.site.condition import span
-from server.web import _text
+from server.web import _text, form_states
 from server.web.drafts import StoredDrafts
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
@@ -171,6 +171,7 @@ def _environment() -> jinja2.Environment:
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
     }
     environment.globals["nothing"] = formatting.NOTHING
+    environment.globals["states"] = form_states
     environment.globals["cached_rows"] = _cached_rows
     return environment
 

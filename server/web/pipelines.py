@@ -6,14 +6,17 @@ from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
 from fl.report import formatting
 from server.api.context import context_of
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig
 from server.store.pipelines import EXECUTOR, HISTORY_LIMIT, UNFINISHED
 from server.views import pipelines as views
-from server.web import pipeline_status
-from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web import form_states, pipeline_status
+from server.web.forms import OperatorForm
+from server.web.page import authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -80,39 +83,56 @@ def show_execution(request: Request, project: str, name: str, execution: str) ->
     return render(request, "execution.html", current, status=200, **facts, **_HELPERS)
 
 
+@router.post("/pipelines/{project}/{name}/trigger")
+def trigger_pipeline(request: Request, form: OperatorForm, project: str, name: str, force: Field = "") -> Response:
+    """Start an execution."""
+    scope: dict[str, Any] = {"project": project, "visible": form.current.visible}
+
+    def act() -> Response:
+        row, _ = context_of(request).actions.pipelines.trigger(form.current.actor, name, force=bool(force), **scope)
+        return redirect_with_message(f"/pipelines/{project}/{name}", f"Execution {row.number} has started.")
+
+    return form.apply(act, state=lambda session: form_states.trigger(views.pipeline(session, name, **scope).row))
+
+
+@router.post("/pipelines/{project}/{name}/cancel")
+def cancel_execution(request: Request, form: OperatorForm, project: str, name: str, execution: Field = "") -> Response:
+    """Cancel an execution."""
+    scope: dict[str, Any] = {"project": project, "visible": form.current.visible}
+    wanted = number(execution, "execution", least=1, most=MAX_NUMBER)
+
+    def state(session: Session) -> State:
+        return form_states.cancellation(views.execution(session, name, wanted, **scope).row)
+
+    def act() -> Response:
+        context_of(request).actions.pipelines.cancel(form.current.actor, name, number=wanted, **scope)
+        return redirect_with_message(f"/pipelines/{project}/{name}/{wanted}", f"Execution {wanted} is cancelled.")
+
+    return form.apply(act, state=state)
+
+
 @router.post("/pipelines/{project}/{name}/{verb}")
-def change_pipeline(
+def change_suspension(
     request: Request,
+    form: OperatorForm,
     project: str,
     name: str,
-    verb: Literal["trigger", "cancel", "suspend", "resume"],
-    csrf: Field = "",
-    execution: Field = "",
-    force: Field = "",
+    verb: Literal["suspend", "resume"],
     reason: Field = "",
 ) -> Response:
-    """Trigger, suspend or resume a pipeline, or cancel an execution.
-
-    ``execution`` is the one that the page showed. A stale page therefore cannot cancel a newer execution, and a trigger
-    form that is submitted twice starts only one.
-    """
-    current, actions = authenticate_form(request, csrf, role="operator"), context_of(request).actions.pipelines
-    scope: dict[str, Any] = {"project": project, "visible": current.visible}
+    """Suspend or resume a pipeline."""
+    scope: dict[str, Any] = {"project": project, "visible": form.current.visible}
+    actions = context_of(request).actions.pipelines
     path = f"/pipelines/{project}/{name}"
-    if verb == "trigger":
-        shown = number(execution, "execution", least=0, most=MAX_NUMBER)
-        key = f"dashboard-after-{shown}" + "-forced" * bool(force)
-        row, is_new = actions.trigger(current.actor, name, idempotency_key=key, force=bool(force), **scope)
-        return redirect_with_message(path, f"Execution {row.number} {'has' if is_new else 'had already'} started.")
-    if verb == "cancel":
-        shown = number(execution, "execution", least=1, most=MAX_NUMBER)
-        actions.cancel(current.actor, name, number=shown, **scope)
-        return redirect_with_message(f"{path}/{shown}", f"Execution {shown} is cancelled.")
-    if verb == "suspend":
-        actions.suspend(current.actor, name, reason=reason.strip(), **scope)
-        return redirect_with_message(path, f"Pipeline {name} is suspended.")
-    actions.resume(current.actor, name, **scope)
-    return redirect_with_message(path, f"Pipeline {name} is resumed.")
+
+    def act() -> Response:
+        if verb == "suspend":
+            actions.suspend(form.current.actor, name, reason=reason.strip(), **scope)
+            return redirect_with_message(path, f"Pipeline {name} is suspended.")
+        actions.resume(form.current.actor, name, **scope)
+        return redirect_with_message(path, f"Pipeline {name} is resumed.")
+
+    return form.apply(act, state=lambda session: form_states.suspension(views.pipeline(session, name, **scope).row))
 
 
 def _stages(found: views.ExecutionDetail) -> list[pipeline_status.Stage]:

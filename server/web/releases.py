@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
 from server.api.context import context_of
 from server.store.releases import CANARY_PHASE, ENDED
 from server.views.health import SEVERITY_ORDER
 from server.views.model import releases, serving_status
 from server.views.model.serving_status import SiteStatus
 from server.views.site.condition import Level
-from server.web.page import authenticate_form, number, redirect_with_message
+from server.web import form_states
+from server.web.forms import OperatorForm
+from server.web.page import number, redirect_with_message
 
 router = APIRouter()
 
@@ -52,7 +57,7 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
     """Prepare an alias that has a release for the models page."""
     sites = [serving_status.site_status(serving, site, now_s) for site in serving.sites]
     sites.sort(key=lambda row: SEVERITY_ORDER.index(row.level))
-    live = next((release for release in serving.releases if release.state not in ENDED), None)
+    live = _live_release(serving)
     return Panel(
         serving=serving,
         name=serving_status.name_of(serving.project, serving.alias),
@@ -90,22 +95,34 @@ def site_rows(found: Sequence[releases.Serving], now_s: float) -> list[Row]:
 @router.post("/releases/{change}")
 def change_rollout(
     request: Request,
+    form: OperatorForm,
     change: Literal["continue", "withdraw"],
-    csrf: Field = "",
     name: Field = "",
     project: Field = "",
     version: Field = "",
 ) -> Response:
-    """Continue or withdraw a release. The form names its version, so that an old page cannot affect a newer one."""
-    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
+    """Continue or withdraw a release."""
+    current, context = form.current, context_of(request)
     release = number(version, "version", least=1, most=2**31 - 1)
     with context.store.read() as session:
-        project = releases.project_of(session, name, project=project, visible=current.visible)
-    actions = context.actions.releases
-    row = (actions.continue_rollout if change == "continue" else actions.withdraw)(
-        current.actor, name, project, release
-    )
-    return redirect_with_message("/models", f"Release {name} v{row.number} is {serving_status.PHASES[row.state][1]}.")
+        owner = releases.project_of(session, name, project=project, visible=current.visible)
+
+    def state(session: Session) -> State:
+        found = releases.serving(session, time.time(), alias=name, project=owner, visible=current.visible)
+        return form_states.rollout(_live_release(found[0])) if found else {}
+
+    def act() -> Response:
+        actions = context.actions.releases
+        action = actions.continue_rollout if change == "continue" else actions.withdraw
+        row = action(current.actor, name, owner, release)
+        _, phase = serving_status.PHASES[row.state]
+        return redirect_with_message("/models", f"Release {name} v{row.number} is {phase}.")
+
+    return form.apply(act, state=state)
+
+
+def _live_release(serving: releases.Serving) -> releases.ReleaseRow | None:
+    return next((release for release in serving.releases if release.state not in ENDED), None)
 
 
 def _anchor(serving: releases.Serving) -> str:

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import functools
 
-from fastapi import APIRouter, Form, Request
+from fastapi import APIRouter, Request
 from fastapi.responses import Response
 
 from fl.console import human_bytes
 from server.api.context import context_of
 from server.api.routes.retention import ModelNumber, RunName
 from server.views.page import find_run
-from server.web.page import authenticate_form, authenticate_view, redirect_with_message, render
+from server.web import form_states
+from server.web.forms import OperatorForm
+from server.web.page import authenticate_view, redirect_with_message, render
 
 router = APIRouter()
-
-Csrf = Annotated[str, Form(max_length=128)]
 
 
 @router.get("/runs/{name}/delete")
@@ -29,11 +29,18 @@ def confirm_run(request: Request, name: RunName) -> Response:
 
 
 @router.post("/runs/{name}/delete")
-def delete_run(request: Request, name: RunName, csrf: Csrf = "") -> Response:
+def delete_run(request: Request, form: OperatorForm, name: RunName) -> Response:
     """Delete a run."""
-    current = authenticate_form(request, csrf, role="operator")
-    deletion = context_of(request).actions.retention.delete_run(current.actor, name, visible=current.visible)
-    return redirect_with_message("/runs", f"Run {deletion.name} is deleted.")
+    current = form.current
+    delete = functools.partial(
+        context_of(request).actions.retention.delete_run, current.actor, name, visible=current.visible
+    )
+
+    def act() -> Response:
+        deletion = delete()
+        return redirect_with_message("/runs", f"Run {deletion.name} is deleted.")
+
+    return form.apply(act, state=lambda _: form_states.deletion(delete(dry_run=True)))
 
 
 @router.get("/models/{number}/delete")
@@ -46,8 +53,12 @@ def confirm_model(request: Request, number: ModelNumber) -> Response:
 
 
 @router.post("/models/{number}/delete")
-def delete_model(request: Request, number: ModelNumber, csrf: Csrf = "") -> Response:
+def delete_model(request: Request, form: OperatorForm, number: ModelNumber) -> Response:
     """Delete a model."""
-    current = authenticate_form(request, csrf, role="operator")
-    context_of(request).actions.retention.delete_model(current.actor, number, visible=current.visible)
-    return redirect_with_message("/models", f"Model {number} is deleted.")
+    current = form.current
+
+    def act() -> Response:
+        context_of(request).actions.retention.delete_model(current.actor, number, visible=current.visible)
+        return redirect_with_message("/models", f"Model {number} is deleted.")
+
+    return form.apply(act)

@@ -6,29 +6,37 @@ import dataclasses
 import datetime
 import time
 import urllib.parse
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
+from fl.config import unknown
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.config.toml import parse_toml
 from fl.errors import FLError, InputError
 from fl.runfile import RunConfig, _tables
 from server import journals
+from server.actions.authorisation import server_config
+from server.actions.idempotency import AlreadySubmittedError
 from server.actions.runs import only_project
 from server.actions.users import check_project
 from server.api.auth import CurrentUser
 from server.api.context import context_of
 from server.api.errors import status_of
 from server.api.routes.sites import labels_from
+from server.views import projects as project_views
 from server.views.page import find_run
 from server.views.run import queue as queues
 from server.views.run import run_list, run_metrics
 from server.views.run import runs as views
 from server.views.run.run_tags import normalise_tags, split_tags
 from server.views.site.datasets import offers
-from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web import form_states
+from server.web.forms import OperatorForm
+from server.web.page import authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -173,7 +181,7 @@ def ask_for_run(request: Request) -> Response:
 @router.post("/runs/new")
 def start_run(
     request: Request,
-    csrf: Field = "",
+    form: OperatorForm,
     file: Annotated[str, Form(max_length=1_000_000)] = "",
     project: Field = "default",
     priority: Field = "0",
@@ -184,16 +192,25 @@ def start_run(
     tags: LongField = "",
     note: LongField = "",
 ) -> Response:
-    """Submit a run. On an error, render the form again with the error and the entered values."""
-    current = authenticate_form(request, csrf, role="operator")
+    """Submit a run. On an error, render the form again with the error and the entered values.
+
+    Validation is too slow for the store's write lock, so the run's row holds the form's key, as for the API.
+    """
+    current, context = form.current, context_of(request)
     try:
-        current.check_project(check_project(project))
         if not file.strip():
             raise InputError("the run file is empty", hint="paste one, or choose a file")
-        config = RunConfig.from_dict(tables := parse_toml(file, "the run file"))
-        name = context_of(request).actions.runs.submit(
+        tables = parse_toml(file, "the run file")
+        with context.store.read() as session:
+            form.idempotency.check_unused(session, current.name)
+        current.check_project(check_project(project))
+        if project not in (known := _projects(request, current)):
+            raise unknown("project", project, list(known))
+        config = journals.with_study(RunConfig.from_dict(tables), dataset.strip() or None, purpose.strip() or None)
+        name = context.actions.runs.submit(
             current.actor,
-            journals.with_study(config, dataset.strip() or None, purpose.strip() or None).to_dict(),
+            config.to_dict(),
+            idempotency=form.idempotency,
             project=project,
             priority=number(priority or "0", "priority", least=-1000, most=1000),
             sites=labels_from(sites.split()),
@@ -201,13 +218,14 @@ def start_run(
             tags=split_tags(tags),
             note=note,
         )
+    except AlreadySubmittedError as earlier:
+        name = earlier.run
     except FLError as err:
-        form = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
-        form |= {"dataset": dataset, "purpose": purpose, "tags": tags, "note": note}
-        return _run_form(request, current, form, err)
-    return redirect_with_message(
-        f"/runs/{name}", "; ".join(filter(None, ["The run is in the queue", _tables.ignored_note(tables)]))
-    )
+        entered = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
+        entered |= {"dataset": dataset, "purpose": purpose, "tags": tags, "note": note}
+        return _run_form(request, current, entered, err)
+    notes = ["The run was submitted", _tables.ignored_note(tables)]
+    return redirect_with_message(f"/runs/{name}", "; ".join(filter(None, notes)) + ".")
 
 
 @router.get("/runs/{name}/tags")
@@ -220,29 +238,39 @@ def ask_for_tags(request: Request, name: str) -> Response:
 @router.post("/runs/{name}/tags")
 def save_tags(
     request: Request,
+    form: OperatorForm,
     name: str,
-    csrf: Field = "",
     tags: LongField = "",
     note: LongField = "",
     old_tags: LongField = "",
     old_note: LongField = "",
 ) -> Response:
     """Apply only what the user changed, so that a stale form does not undo another user's change, such as ``keep``."""
-    current = authenticate_form(request, csrf, role="operator")
-    try:
-        new, old = set(normalise_tags(split_tags(tags))), set(normalise_tags(split_tags(old_tags)))
+    current = form.current
+    is_note_edited = note.splitlines() != old_note.splitlines()
+
+    def state(session: Session) -> State:
+        run = find_run(session, name, current.visible)
+        return form_states.note(run.note) if is_note_edited else {}
+
+    def act() -> Response:
+        new = set(normalise_tags(split_tags(tags)))
+        old = set(normalise_tags(split_tags(old_tags)))
         saved = context_of(request).actions.run_tags.edit(
             current.actor,
             name,
             add=new - old,
             remove=old - new,
-            note=None if note.splitlines() == old_note.splitlines() else note,
+            note=note if is_note_edited else None,
             visible=current.visible,
         )
+        return redirect_with_message(f"/runs/{urllib.parse.quote(saved.name)}", "The tags and the note are saved.")
+
+    try:
+        return form.apply(act, state=state)
     except InputError as err:
-        form = {"tags": tags, "note": note, "old_tags": old_tags, "old_note": old_note}
-        return _tags_form(request, current, name, form, err)
-    return redirect_with_message(f"/runs/{urllib.parse.quote(saved.name)}", "The tags and the note are saved.")
+        entered = {"tags": tags, "note": note, "old_tags": old_tags, "old_note": old_note}
+        return _tags_form(request, current, name, entered, err)
 
 
 def _tags_form(
@@ -257,8 +285,18 @@ def _tags_form(
 def _run_form(request: Request, current: CurrentUser, form: dict[str, str], error: FLError | None = None) -> Response:
     with context_of(request).store.read() as session:
         datasets = sorted({offer.dataset for offer in offers(session, visible=current.visible)})
-    facts = {"form": form, "error": error, "placeholder": PLACEHOLDER, "datasets": datasets}
+    facts: dict[str, Any] = {"form": form, "error": error, "placeholder": PLACEHOLDER, "datasets": datasets}
+    facts["projects"] = [name for name, is_archived in _projects(request, current).items() if not is_archived]
     return render(request, "new.html", current, status=status_of(error) if error else 200, **facts)
+
+
+def _projects(request: Request, current: CurrentUser) -> dict[str, bool]:
+    """Return the user's projects, each with whether it is archived. ``default`` needs no creation."""
+    context = context_of(request)
+    with context.store.read() as session:
+        rows = project_views.projects(session, server_config(context.home))
+    projects = {"default": False} | {row.name: row.archived_s is not None for row in rows}
+    return {name: projects[name] for name in projects if current.visible is None or name in current.visible}
 
 
 def _parse_start_time(text: str) -> float:

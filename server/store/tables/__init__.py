@@ -25,7 +25,7 @@ from server.store.tables.sites import (
     Tally,
     Token,
 )
-from server.store.tables.users import AccessToken, User, WebSession
+from server.store.tables.users import AccessToken, SignInLink, User, WebSession
 
 __all__ = [
     "AccessToken",
@@ -62,6 +62,7 @@ __all__ = [
     "RoundReply",
     "Run",
     "Served",
+    "SignInLink",
     "Site",
     "StageRun",
     "Tally",

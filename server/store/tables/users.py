@@ -58,3 +58,12 @@ class WebSession(Base):
     expires_s: Mapped[float]
     token: Mapped[str | None] = mapped_column(String(64))
     """Hash of the token that opened it, and with which it ends; ``None`` after single sign-on."""
+
+
+class SignInLink(Base):
+    """A link that opens one session, and is then deleted. Only the hash of its code is stored."""
+
+    __tablename__ = "sign_in_links"
+    sha256: Mapped[str] = mapped_column(String(64), primary_key=True)
+    user: Mapped[int] = mapped_column(ForeignKey("users.number"))
+    expires_s: Mapped[float]

@@ -367,7 +367,7 @@ def test_the_number_of_a_users_log_streams_is_limited(centre, monkeypatch):
 
 @needs_confinement
 def test_fl_up_refuses_the_app_of_anyone_but_its_local_operator(centre, monkeypatch):
-    monkeypatch.setattr("server.scheduler.uploaded_tasks._is_local_federation", lambda home: True)
+    monkeypatch.setattr("server.home.Home.is_local_federation", True)
     browser_of(centre, "root", "admin", ["*"])
     centre.users.set_permission(control_planes.OPERATOR, "root", "submit-code", is_granted=True)
     runs = centre.app.state.context.actions.runs

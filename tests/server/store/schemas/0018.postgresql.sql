@@ -467,6 +467,11 @@ CREATE TABLE public.served (
     drift text,
     drift_since_s double precision
 );
+CREATE TABLE public.sign_in_links (
+    sha256 character varying(64) NOT NULL,
+    "user" integer NOT NULL,
+    expires_s double precision NOT NULL
+);
 CREATE TABLE public.sites (
     number integer NOT NULL,
     id character varying(63) NOT NULL,
@@ -619,6 +624,7 @@ INSERT INTO public.round_history VALUES (1, 1, 'project ü', 'durations ü', 1.2
 INSERT INTO public.rounds VALUES (1, 1, 'state ü', 1, 'stage ü', 1.25, 1.25, 1.25, 1, 1, 1, 1, 1, 'because ü', 1, 1.25, 'model_digest ü', 1.25, 1.25);
 INSERT INTO public.runs VALUES (1, 'name ü', 'title ü', 'project ü', 1, 'kind ü', 'state ü', 'reason ü', 'config ü', 'sites ü', 'app_digest ü', 'submitted_by ü', 1.25, 1.25, 1.25, 1.25, 'flower_run ü', 1, 1, 1, 1, 1, 'summary ü', 'dataset ü', 'purpose ü', 'tags ü', 'note ü', 'wait ü', 1, 'deleted_by ü', true, 'category ü', 'idempotency_key ü', 'request_digest ü', 'forecast ü');
 INSERT INTO public.served VALUES (1, 'project ü', 'alias ü', 1, 1, 1, 'state ü', 'reason ü', 1.25, true, 1, 1, 1.25, 'drift ü', 1.25);
+INSERT INTO public.sign_in_links VALUES ('sha256 ü', 1, 1.25);
 INSERT INTO public.sites VALUES (1, 'id ü', 'state ü', 'reason ü', 1.25, 1.25, 1.25, 'report ü', 'labels ü', 'standing ü', 'said ü', 1.25, 'ledger_marks ü', 1.25, 1.25, 1.25);
 INSERT INTO public.stage_runs VALUES (1, 1, 'stage ü', 'role ü', true);
 INSERT INTO public.tallies VALUES ('standing ü', 1);
@@ -710,6 +716,8 @@ ALTER TABLE ONLY public.runs
     ADD CONSTRAINT pk_runs PRIMARY KEY (number);
 ALTER TABLE ONLY public.served
     ADD CONSTRAINT pk_served PRIMARY KEY (site, project, alias);
+ALTER TABLE ONLY public.sign_in_links
+    ADD CONSTRAINT pk_sign_in_links PRIMARY KEY (sha256);
 ALTER TABLE ONLY public.sites
     ADD CONSTRAINT pk_sites PRIMARY KEY (number);
 ALTER TABLE ONLY public.stage_runs
@@ -835,6 +843,8 @@ ALTER TABLE ONLY public.rounds
     ADD CONSTRAINT fk_rounds_run FOREIGN KEY (run) REFERENCES public.runs(number);
 ALTER TABLE ONLY public.served
     ADD CONSTRAINT fk_served_site FOREIGN KEY (site) REFERENCES public.sites(number);
+ALTER TABLE ONLY public.sign_in_links
+    ADD CONSTRAINT fk_sign_in_links_user FOREIGN KEY ("user") REFERENCES public.users(number);
 ALTER TABLE ONLY public.stage_runs
     ADD CONSTRAINT fk_stage_runs_execution FOREIGN KEY (execution) REFERENCES public.executions(id);
 ALTER TABLE ONLY public.stage_runs

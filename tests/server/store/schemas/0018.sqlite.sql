@@ -456,6 +456,14 @@ CREATE TABLE served (
 	CONSTRAINT fk_served_site FOREIGN KEY(site) REFERENCES sites (number)
 );
 INSERT INTO "served" VALUES(1,'project ü','alias ü',1,1,1,'state ü','reason ü',1.25,1,1,1,1.25,'drift ü',1.25);
+CREATE TABLE sign_in_links (
+	sha256 VARCHAR(64) NOT NULL, 
+	user INTEGER NOT NULL, 
+	expires_s DOUBLE NOT NULL, 
+	CONSTRAINT pk_sign_in_links PRIMARY KEY (sha256), 
+	CONSTRAINT fk_sign_in_links_user FOREIGN KEY(user) REFERENCES users (number)
+);
+INSERT INTO "sign_in_links" VALUES('sha256 ü',1,1.25);
 CREATE TABLE sites (
 	number INTEGER NOT NULL, 
 	id VARCHAR(63) NOT NULL, 
