@@ -1,4 +1,4 @@
-"""What each form assumes (``fl._web.forms``). A template calls these as ``states``, and its route does too."""
+"""What each form assumes (``fl._web.forms``). A template calls these as ``assumed``, and its route does too."""
 
 from __future__ import annotations
 

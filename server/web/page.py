@@ -171,7 +171,7 @@ def _environment() -> jinja2.Environment:
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
     }
     environment.globals["nothing"] = formatting.NOTHING
-    environment.globals["states"] = form_states
+    environment.globals["assumed"] = form_states
     environment.globals["cached_rows"] = _cached_rows
     return environment
 

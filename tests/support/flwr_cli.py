@@ -2,12 +2,13 @@
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import tomli_w
+
+from tests.support.forms import form_in
 
 CONNECTION = "fedfleet"
 
@@ -61,8 +62,8 @@ def approve(browser, url, decision="approve"):
     """Open a login's URL in a signed-in HTTP client and submit its form."""
     page = browser.get(url)
     assert page.status_code == 200, page.text
-    form = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', page.text))
-    response = browser.post(url.partition("?")[0], data={**form, "decision": decision}, follow_redirects=False)
+    form = form_in(page.text, "/flwr/login").filled(decision=decision)
+    response = browser.post(url.partition("?")[0], data=form.fields, follow_redirects=False)
     assert response.status_code == 303, response.text
 
 

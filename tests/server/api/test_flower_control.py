@@ -1,7 +1,6 @@
 """Logins, roles, projects and limits of Flower's Control API, called with Flower's own protobuf messages."""
 
 import hashlib
-import re
 
 import pytest
 from flwr.common.serde import user_config_to_proto
@@ -23,6 +22,7 @@ from server.store.tables.device_logins import DeviceLogin
 from tests.support import control_planes
 from tests.support.databases import stored_bytes
 from tests.support.flwr_cli import APP_FILES, approve
+from tests.support.forms import open_form
 from tests.support.uploads import needs_confinement
 
 pytestmark = pytest.mark.guarantee
@@ -197,13 +197,13 @@ def test_the_token_of_a_login_is_valid_only_for_the_control_api(centre):
 def test_a_token_follows_its_users_role_and_ends_on_revocation_or_expiry(centre):
     browser, other = browser_of(centre, "ada"), browser_of(centre, "bob")
     first = centre.client(token_of(centre, browser))
-    form = dict(re.findall(r'name="(csrf|token)" value="([^"]*)"', browser.get("/flwr").text))
+    form = open_form(browser, "/flwr", "/flwr/revoke")
     second = centre.client(token_of(centre, browser))
     assert form["token"] not in other.get("/flwr").text
-    assert other.post("/flwr/revoke", data={**form, "csrf": other.get("/api/v1/me").json()["csrf"]}).status_code == 422
+    assert form.filled(csrf=other.get("/api/v1/me").json()["csrf"]).send(other).status_code == 422
     assert browser.post("/flwr/revoke", data={"token": form["token"]}).status_code == 403
     assert listed(first)
-    assert form["token"] not in browser.post("/flwr/revoke", data=form).text
+    assert form["token"] not in form.send(browser).text
     assert call(first, "list-runs").status_code == 401
     centre.users.set_role(control_planes.OPERATOR, "ada", "viewer", ["radiology"])
     assert set(listed(second)) == {2}

@@ -34,6 +34,7 @@ from server.settings.access import OidcConfig
 from server.store import metric_summaries
 from server.store.tables import Audit, Failure, Metric, Model, Run
 from tests.support import control_planes
+from tests.support.forms import post_current
 from tests.support.releases import KEY
 
 pytestmark = pytest.mark.guarantee
@@ -144,13 +145,13 @@ def send(centre, user, method, url, body=None):
     if method == "GET" or url.startswith("/api/"):
         return centre.clients[user].request(method, url, json=body)
     browser, form = centre.client(None, follow_redirects=False), dict(body or {})
-    if user != "nobody":
-        with centre.store.read() as session:
-            who = person(find_user(session, user))
-        opened = centre.users.open_session(control_planes.OPERATOR, who, hours=1)
-        browser.cookies.set("__Host-fedfleet", opened.secret, domain="fl.example.org")
-        form["csrf"] = opened.csrf
-    return browser.post(url, data=form)
+    if user == "nobody":
+        return browser.post(url, data=form)
+    with centre.store.read() as session:
+        who = person(find_user(session, user))
+    opened = centre.users.open_session(control_planes.OPERATOR, who, hours=1)
+    browser.cookies.set("__Host-fedfleet", opened.secret, domain="fl.example.org")
+    return post_current(browser, url, opened.csrf, form)
 
 
 def changes(centre):
@@ -201,6 +202,8 @@ PUBLIC = {
     "GET /livez",
     "GET /sign-in",
     "POST /sign-in",
+    "GET /sign-in/link",
+    "POST /sign-out",
     "GET /static/{name}",
     *(f"POST /v1/control/{call}" for call in ("get-login-details", "get-auth-tokens", "{call}")),
 }
@@ -333,9 +336,14 @@ ROUTES = {
         ]
         for part in ("", "/{execution}")
     },
+    **{
+        f"POST /pipelines/{{project}}/{{name}}/{verb}": [
+            Rule("operator", body={"execution": "1"}, values={"project": "<project>", "name": "<alias>"})
+        ]
+        for verb in ("trigger", "cancel")
+    },
     "POST /pipelines/{project}/{name}/{verb}": [
-        Rule("operator", body={"execution": "1"}, values={"project": "<project>", "name": "<alias>", "verb": it})
-        for it in ("trigger", "cancel", "suspend", "resume")
+        Rule("operator", values={"project": "<project>", "name": "<alias>", "verb": it}) for it in ("suspend", "resume")
     ],
     "GET /models": [READ, Rule("viewer", "run=<run>")],
     "POST /models/promote": [Rule("operator", body={"model": "<model>", "name": "<alias>"})],
@@ -353,15 +361,14 @@ ROUTES = {
     **{f"GET /admin{page}": [Rule("operator-of-all")] for page in ("", "/invitations")},
     **{f"GET /admin/{kind}{part}": [ADMIN] for kind in ("users", "projects") for part in ("", "/{name}")},
     **{f"POST /admin/{kind}": [Rule("admin", body={"name": "added"})] for kind in ("users", "projects")},
-    "POST /admin/users/{name}/{change}": [
-        Rule("admin", values={"change": it}) for it in ("access", "disable", "enable", "token", "revoke")
-    ],
+    **{f"POST /admin/users/{{name}}/{change}": [ADMIN] for change in ("access", "token", "revoke")},
+    "POST /admin/users/{name}/{change}": [Rule("admin", values={"change": it}) for it in ("disable", "enable")],
     "POST /admin/projects/{name}/{change}": [
         Rule("admin", values={"change": it}) for it in ("describe", "archive", "unarchive", "add", "remove")
     ],
     "POST /admin/invitations/{change}": [
         Rule("operator-of-all", body={"site": "invited"}, values={"change": it})
-        for it in ("invite", "reinvite", "withdraw")
+        for it in ("invite", "reinvite", "replace", "withdraw")
     ],
     f"GET {API}/retention": [Rule("viewer", "max_age_days=0.0001&model_max_age_days=1")],
     **{
@@ -377,7 +384,6 @@ ROUTES = {
     f"POST {API}/models/{{number}}/erasure": [Rule("admin", body={"reason": ""}, values={"number": "<model>"})],
     "GET /audit": [ADMIN],
     "GET /flwr": [READ],
-    "POST /sign-out": [READ],
 }
 
 
@@ -400,7 +406,9 @@ def request_of(route, rule, names):
 
 def without(names, response):
     """A response without the names that the request itself contained, and without times."""
-    text = re.sub(r'(?m)name="csrf" value="[^"]*"|^id: .*|\d+ (s|seconds?|minutes?)\b|[\d:]{8} UTC', "", response.text)
+    text = re.sub(
+        r'(?m)name="(csrf|form_key)" value="[^"]*"|^id: .*|\d+ (s|seconds?|minutes?)\b|[\d:]{8} UTC', "", response.text
+    )
     for key in ("run", "alias", "project"):
         text = re.sub(rf"\b{names[key]}\b", key, text)
     return response.status_code, re.sub(rf"(model[s /]+){names['model']}\b", r"\1", text)

@@ -22,6 +22,7 @@ from server.store.tables import Audit, WebSession
 from tests.server.api.test_events import served
 from tests.support import schemas
 from tests.support.control_planes import LOCAL_TOKEN, OPERATOR
+from tests.support.forms import open_form
 
 pytestmark = pytest.mark.guarantee
 
@@ -120,15 +121,16 @@ def test_only_an_admin_sees_or_revokes_the_created_tokens_of_others(control_plan
 
 def test_the_dashboard_shows_the_created_tokens(control_plane, family):
     browser = browser_of(control_plane, family["root"])
-    form = {"csrf": browser.headers["X-CSRF-Token"], "token": id_of(family["leaked"])}
-    target = browser.post("/admin/users/ada/revoke", data=form).headers["location"]
+    form = open_form(browser, "/admin/users/ada", "/admin/users/ada/revoke", token=id_of(family["leaked"]))
+    target = form.send(browser).headers["location"]
     named = f"stay valid: {id_of(family['child'])} of ada, {id_of(family['bobs'])} of bob."
     assert named in urllib.parse.unquote_plus(target)
     page = html.unescape(browser.get("/admin/users/ada").text)
     assert f"ada with {id_of(family['leaked'])} (ended)" in page
     assert f"{id_of(family['bobs'])}</code> of bob" in page
     assert 'action="/admin/users/bob/revoke"' in page
-    browser.post("/admin/users/ada/revoke", data=form | {"token": id_of(family["child"]), "with_created": "1"})
+    form = open_form(browser, "/admin/users/ada", "/admin/users/ada/revoke", token=id_of(family["child"]))
+    form.filled(with_created="1").send(browser)
     assert not works(control_plane.client(family["bobs"]))
 
 
@@ -169,9 +171,7 @@ def test_a_flwr_login_counts_as_created_by_the_approving_sessions_token(control_
     secret, logins = add_user(control_plane, "ada"), DeviceLogins(control_plane.users)
     device_code, user_code = logins.start("")
     browser = browser_of(control_plane, secret)
-    browser.post(
-        "/flwr/login", data={"csrf": browser.headers["X-CSRF-Token"], "code": user_code, "decision": "approve"}
-    )
+    open_form(browser, f"/flwr/login?code={user_code}", "/flwr/login").filled(decision="approve").send(browser)
     login = logins.redeem(device_code, "")
     assert [token.id for token in control_plane.users.revoke_token(OPERATOR, "ada", id_of(secret))] == [id_of(login)]
 

@@ -34,6 +34,7 @@ from server.flower.runs import build_app
 from server.scheduler import uploaded_tasks
 from server.store.tables import Model, Run, Site
 from tests.support import control_planes
+from tests.support.forms import open_form
 from tests.support.uploads import needs_confinement
 
 pytestmark = pytest.mark.guarantee
@@ -273,10 +274,10 @@ def test_a_flower_app_takes_a_dataset_and_a_purpose(centre, request):
 def test_the_dashboard_starts_a_run_with_a_dataset_and_shows_its_purpose_as_text(centre):
     web.install(centre.control_plane.app)
     browser = centre.control_plane.client(None)
-    csrf = browser.post("/api/v1/session", json={"token": centre.tokens["bob"]}).json()["csrf"]
-    assert 'name="project" value="xray"' in browser.get("/runs/new").text
-    form = {"csrf": csrf, "file": DIGITS, "project": "xray", "dataset": "chest", "purpose": "<script>x</script>"}
-    page = browser.post("/runs/new", data=form).text
+    browser.post("/api/v1/session", json={"token": centre.tokens["bob"]})
+    form = open_form(browser, "/runs/new", "/runs/new")
+    assert form["project"] == "xray"
+    page = form.filled(file=DIGITS, dataset="chest", purpose="<script>x</script>").send(browser).text
     assert "<dd>chest</dd>" in page
     assert "<dd>&lt;script&gt;x&lt;/script&gt;</dd>" in page
 

@@ -15,9 +15,10 @@ from server.commands import data_client
 from server.commands.pipeline import pipeline_files
 from server.commands.run._sweep import plan
 from server.settings.pipeline import PipelineConfig
-from tests.server.web.test_pages import csrf_of, sign_in
+from tests.server.web.test_pages import sign_in
 from tests.support import control_planes
 from tests.support.errors import raises_error
+from tests.support.forms import open_form
 
 ADAM = 'secagg = false\n[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
 TABLE = '[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["age"]\n[secagg]\n'
@@ -68,7 +69,7 @@ def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, fed
     tables = tomllib.loads(ADAM)
     names = [federation.start_run(file=ADAM), federation.start_run(config=tables), federation.submit(tables).name]
     browser = sign_in(control_plane, "rosa")
-    answer = browser.post("/runs/new", data={"file": ADAM, "project": "default", "csrf": csrf_of(browser)})
+    answer = open_form(browser, "/runs/new", "/runs/new").filled(file=ADAM).send(browser)
     names.append(answer.headers["location"].partition("?")[0].rpartition("/")[2])
     first, *others = configs = [federation.run(name).config for name in names]
     assert len({config["run"].pop("seed") for config in configs}) == 4
@@ -166,7 +167,7 @@ def test_every_way_to_submit_masks_a_file_as_an_empty_table_does(control_plane, 
     tables = tomllib.loads(text)
     names = [federation.start_run(file=text), federation.start_run(config=tables), federation.submit(tables).name]
     browser = sign_in(control_plane, "rosa")
-    answer = browser.post("/runs/new", data={"file": text, "project": "default", "csrf": csrf_of(browser)})
+    answer = open_form(browser, "/runs/new", "/runs/new").filled(file=text).send(browser)
     names.append(answer.headers["location"].partition("?")[0].rpartition("/")[2])
     written = federation.run(federation.start_run(file=f"{text}[secagg]")).config
     assert written["secagg"]["count_rows"]

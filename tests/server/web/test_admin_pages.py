@@ -12,6 +12,7 @@ from fl.link.token import decode
 from server import web
 from server.store.tables import Audit, Request, Token, User
 from tests.support import control_planes, members
+from tests.support.forms import post_current
 
 DIGITS = '[task]\nname = "digits"\n'
 
@@ -25,7 +26,7 @@ class Browser:
         self.csrf = re.search(r'name="csrf" value="([^"]+)"', self.http.post("/sign-in", data={"token": token}).text)[1]
 
     def submit(self, path, status=200, **fields):
-        response = self.http.post(f"/admin/{path}", data={"csrf": self.csrf, **fields})
+        response = post_current(self.http, f"/admin/{path}", self.csrf, fields)
         assert response.status_code == status, response.text
         return html.unescape(response.text)
 

@@ -11,6 +11,7 @@ from fl.link.report import SiteReport
 from server import web
 from server.store.tables import Event, Run, Site
 from tests.support import control_planes, seeds
+from tests.support.forms import open_form
 
 HTML = {"accept": "text/html"}
 PAGES = (
@@ -152,9 +153,10 @@ def test_a_viewer_gets_no_buttons_and_cannot_post_changes(control_plane):
 
 def test_a_model_is_promoted_and_rolled_back(control_plane):
     browser = sign_in(control_plane, "olga")
-    for path, data in (("promote", {"model": "1"}), ("promote", {"model": "2"}), ("roll-back", {})):
-        form = {"name": "candidate", "csrf": csrf_of(browser), **data}
-        assert browser.post(f"/models/{path}", data=form).status_code == 303
+    for model in (1, 2):
+        form = open_form(browser, f"/models/{model}", "/models/promote")
+        assert form.filled(name="candidate").send(browser).status_code == 303
+    assert open_form(browser, "/models", "/models/roll-back", name="candidate").send(browser).status_code == 303
     moves = control_plane.client().get("/api/v1/aliases/candidate").json()
     assert [move["model"] for move in moves] == [1, 2, 1]
     assert {move["by"] for move in moves} == {"olga"}
@@ -163,7 +165,7 @@ def test_a_model_is_promoted_and_rolled_back(control_plane):
 def test_an_invalid_run_file_is_refused_and_the_form_keeps_its_values(control_plane):
     browser = sign_in(control_plane, "rosa")
     wrong = '[run]\nrounds = "many"\n'
-    answer = browser.post("/runs/new", data={"file": wrong, "project": "default", "csrf": csrf_of(browser)})
+    answer = open_form(browser, "/runs/new", "/runs/new").filled(file=wrong).send(browser)
     assert answer.status_code == 422
     assert "rounds" in answer.text
     assert "rounds = &#34;many&#34;" in answer.text

@@ -12,6 +12,7 @@ from server.api import pipeline_metrics
 from server.store.pipelines import MAX_FAILURES
 from server.web.pipelines import PAGE_SIZE
 from tests.support import control_planes, executions
+from tests.support.forms import differences, open_form
 from tests.support.releases import Fleet
 
 HOSTILE = "<script>alert(1)</script>"
@@ -90,21 +91,25 @@ def test_a_run_and_its_execution_link_to_each_other_even_after_the_pipeline_is_d
 
 
 def test_an_operator_triggers_cancels_suspends_and_resumes_and_a_repeated_form_changes_nothing(control_plane):
-    browser, csrf = sign_in(control_plane, "operator")
+    browser, _ = sign_in(control_plane, "operator")
 
-    def post(verb, **fields):
-        return browser.post(f"{SEPSIS}/{verb}", data={"csrf": csrf, **fields})
+    def form(verb, **hidden):
+        return open_form(browser, SEPSIS, f"{SEPSIS}/{verb}", **hidden)
 
-    assert post("trigger", execution="3", csrf="wrong").status_code == 403
-    assert "Execution 4 has started" in post("trigger", execution="3").text
-    assert "cancelled by ada" in post("cancel", execution="4").text
-    assert "Execution 4 had already started" in post("trigger", execution="3").text
-    assert "Execution 5 has started" in post("trigger", execution="4", force="on").text
-    assert post("cancel", execution="4").status_code == 409
-    page = post("suspend", reason=HOSTILE).text
+    trigger = form("trigger")
+    other_tab = form("trigger")
+    assert trigger.filled(csrf="").send(browser).status_code == 403
+    assert "Execution 4 has started" in trigger.send(browser).text
+    late_cancel = form("cancel", execution="4")
+    assert "cancelled by ada" in form("cancel", execution="4").send(browser).text
+    assert "Execution 4 has started" in trigger.send(browser).text
+    assert differences(other_tab.send(browser).text) == {"Latest execution": ("3", "4")}
+    assert "Execution 5 has started" in form("trigger").filled(force="on").send(browser).text
+    assert differences(late_cancel.send(browser).text) == {"Execution 4": ("unfinished", "cancelled")}
+    page = form("suspend").filled(reason=HOSTILE).send(browser).text
     assert "Suspended by ada: &lt;script&gt;" in page
     assert re.findall(rf'action="{SEPSIS}/(\w+)"', page) == ["cancel", "cancel", "resume"]
-    assert "Next execution: " in post("resume").text
+    assert "Next execution: " in form("resume").send(browser).text
 
 
 def test_the_table_of_executions_has_pages(control_plane):

@@ -9,6 +9,7 @@ from server import web
 from server.api.release_metrics import MAX_NAMED_SITES
 from server.web.releases import MAX_SITES
 from tests.support import control_planes
+from tests.support.forms import differences, open_form, post_current
 from tests.support.releases import NORTH, Fleet
 
 HOSTILE = "<script>alert(1)</script>"
@@ -72,13 +73,15 @@ def test_the_pages_show_what_runs_where_and_escape_a_sites_text(fleet):
 
 
 def test_an_operator_continues_and_withdraws_a_release(fleet):
-    browser, csrf = sign_in(fleet, "operator", ["default"])
+    browser, _ = sign_in(fleet, "operator", ["default"])
+    withdraw = open_form(browser, "/models", "/releases/withdraw")
+    other_tab = open_form(browser, "/models", "/releases/withdraw")
     assert browser.post("/releases/continue", data=FORM).status_code == 403
-    page = browser.post("/releases/continue", data={**FORM, "csrf": csrf}).text
+    page = open_form(browser, "/models", "/releases/continue").send(browser).text
     assert ("production v2 is rolling out" in page, "Continue v2" in page, "Withdraw v2" in page) == (True, False, True)
     assert fleet.versions() == {"berlin": 2, "oslo": 2, "lyon": 2}
-    assert "production v2 is withdrawn" in browser.post("/releases/withdraw", data={**FORM, "csrf": csrf}).text
-    browser.post("/releases/withdraw", data={**FORM, "csrf": csrf})  # a repeated form leaves version 1 alone
+    assert "production v2 is withdrawn" in withdraw.send(browser).text
+    assert differences(other_tab.send(browser).text) == {"Current release": ("v2", "v1")}
     assert fleet.assigned("berlin") == (1, (2,))
     assert [(row.action, row.who) for row in fleet.audited()[-2:]] == [
         ("release.continue", "ada"),
@@ -90,7 +93,7 @@ def test_an_operator_continues_and_withdraws_a_release(fleet):
 def test_viewers_and_other_projects_cannot_change_a_rollout(fleet, role, projects, status):
     browser, csrf = sign_in(fleet, role, projects)
     for change in ("continue", "withdraw"):
-        assert browser.post(f"/releases/{change}", data={**FORM, "csrf": csrf}).status_code == status
+        assert post_current(browser, f"/releases/{change}", csrf, FORM).status_code == status
     assert fleet.serving().releases[0].state == "canary"
 
 

@@ -18,8 +18,9 @@ from server.client import Client
 from server.commands.run import exports, run_list
 from server.store import metric_summaries
 from server.store.tables import Audit, Metric
-from tests.server.web.test_pages import csrf_of, sign_in
+from tests.server.web.test_pages import sign_in
 from tests.support import control_planes
+from tests.support.forms import differences, open_form
 from tests.support.html_page import Page
 
 DIGITS = '[task]\nname = "digits"\n'
@@ -170,16 +171,17 @@ def test_the_form_applies_only_its_own_changes_and_keeps_invalid_input(control_p
     browser = sign_in(control_plane, "tina")
     client.tag_run("13", ["old"])
     client.set_run_note("13", "one\ntwo")
-    inputs = Page(browser.get("/runs/13/tags").text).of("input")
-    form = {each["name"]: each["value"] for each in inputs} | {"note": "one\r\ntwo"}
+    form = open_form(browser, "/runs/13/tags", "/runs/13/tags").filled(note="one\r\ntwo")
     client.tag_run("13", ["keep"])
     client.set_run_note("13", "<b>by another user</b>")
-    refused = browser.post("/runs/13/tags", data=form | {"tags": "<b>", "note": "my draft"})
+    stale = form.filled(note="my draft").send(browser).text
+    assert (differences(stale), "my draft" in stale) == ({"Note": ("one\ntwo", "<b>by another user</b>")}, True)
+    refused = open_form(browser, "/runs/13/tags", "/runs/13/tags").filled(tags="<b>", note="my draft").send(browser)
     assert (refused.status_code, "my draft" in refused.text) == (422, True)
-    assert browser.post("/runs/13/tags", data=form | {"tags": "New, lr=0.1"}).status_code == 303
+    assert form.filled(tags="New, lr=0.1").send(browser).status_code == 303
     assert "keep lr=0.1 new <b>by another user</b>" in Page(browser.get("/runs?tag=new").text).text
-    form = {"csrf": csrf_of(browser), "file": DIGITS, "project": "other", "tags": "form", "note": "n"}
-    assert browser.post("/runs/new", data=form).status_code == 303
+    form = open_form(browser, "/runs/new", "/runs/new").filled(file=DIGITS, tags="form", note="n")
+    assert form.send(browser).status_code == 303
     assert [row.note for row in client.runs(tag="form")] == ["n"]
 
 
