@@ -32,6 +32,7 @@ STATIC: Mapping[str, tuple[str, str, str]] = {
     "data.css": ("fl.report", "data.css", "text/css"),
     "runs.css": ("server.web", "static/runs.css", "text/css"),
     "charts.js": ("fl.report", "page.js", "text/javascript"),
+    "morph.js": ("server.web", "static/morph.js", "text/javascript"),
     "room.js": ("server.web", "static/room.js", "text/javascript"),
 }
 """Package, path and media type of each static file."""
