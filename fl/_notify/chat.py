@@ -11,7 +11,7 @@ import html
 import json
 import re
 
-from fl._notify.messages import Message, link_of, one_line
+from fl._notify.messages import Message, OwnerMessage, one_line
 
 
 def as_slack(message: Message, centre: str) -> bytes:
@@ -27,7 +27,7 @@ def as_slack(message: Message, centre: str) -> bytes:
     ]
     if action := one_line(message.action):
         elements.append({"type": "text", "text": action, "style": {"code": True}})
-    if link := link_of(message):
+    if link := message.link:
         if action:
             elements.append({"type": "text", "text": "\n"})
         elements.append({"type": "link", "url": link})
@@ -62,8 +62,9 @@ def as_teams(message: Message, centre: str) -> bytes:
             if text
         ],
     }
-    if link := link_of(message):
-        card["actions"] = [{"type": "Action.OpenUrl", "title": "Open the console", "url": link}]
+    if link := message.link:
+        title = "Open the console" if isinstance(message, OwnerMessage) else "Open the dashboard"
+        card["actions"] = [{"type": "Action.OpenUrl", "title": title, "url": link}]
     attachment = {"contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": None, "content": card}
     return json.dumps({"type": "message", "attachments": [attachment]}, ensure_ascii=False).encode()
 

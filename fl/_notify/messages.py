@@ -33,6 +33,8 @@ class Message:
     summary: str
     action: str
     """The suggested command."""
+    link: str = ""
+    """The page about the subject, in the dashboard or the owner's console; empty if there is none."""
 
     @property
     def time(self) -> datetime.datetime:
@@ -44,9 +46,6 @@ class Message:
 class OwnerMessage(Message):
     """A site's notification to its owner. The renderers' argument ``centre`` is then the site's name."""
 
-    link: str = ""
-    """A page of the owner's console."""
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Receipt:
@@ -55,11 +54,6 @@ class Receipt:
     description: str
     is_partial: bool = False
     """Whether some recipients were rejected."""
-
-
-def link_of(message: Message) -> str:
-    """Return a notification's link; empty if it has none."""
-    return message.link if isinstance(message, OwnerMessage) else ""
 
 
 def one_line(text: str) -> str:
@@ -75,7 +69,10 @@ def as_json(message: Message, centre: str) -> bytes:
         >>> as_json(Message(id="a", kind="test", subject="", at_s=0, summary="hello", action=""), "fl.example.org")
         b'{"type":"test","timestamp":"1970-01-01T00:00:00Z","data":{"centre":"fl.example.org","subject":"","summary":"hello","action":""}}'
     """
-    origin = {"site": centre, "link": message.link} if isinstance(message, OwnerMessage) else {"centre": centre}
+    is_for_owner = isinstance(message, OwnerMessage)
+    origin = {"site" if is_for_owner else "centre": centre}
+    if message.link or is_for_owner:
+        origin["link"] = message.link
     body = {
         "type": message.kind,
         "timestamp": message.time.isoformat().replace("+00:00", "Z"),
@@ -104,7 +101,7 @@ def as_email(messages: Sequence[Message], centre: str, config: EmailConfig) -> E
     parts = []
     for message in messages[:MAX_LISTED]:
         part = f"{message.time:%Y-%m-%d %H:%M} UTC  {message.summary}"
-        for action in filter(None, (link_of(message), message.action)):
+        for action in filter(None, (message.link, message.action)):
             part += f"\n    {action}"
         parts.append(part)
     if len(messages) > MAX_LISTED:

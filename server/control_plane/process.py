@@ -117,6 +117,7 @@ def run(home: Home) -> None:
             # The names are the notifications' ``subject``, which is stored and sent to webhooks.
             certificates=[("gateway", home.gateway / "server.crt"), ("control room", certificate.files[0])],
             home=home,
+            public_url=config.control.public_url if config.control.enabled else "",
         )
         retention = RetentionWorker(
             services.store,

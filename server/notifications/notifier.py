@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import threading
 import time
@@ -15,6 +16,7 @@ from fl.errors import FLError, UnreachableError
 from fl.system._clock import Jumps
 from server.home import Home
 from server.notifications import conditions
+from server.notifications.links import link_to
 from server.notifications.outbox import Outbox
 from server.settings.notify import NotifyConfig
 from server.store import Store
@@ -52,6 +54,7 @@ class Notifier:
         centre: The centre's name in messages.
         certificates: Name and path of each of the centre's own certificates.
         home: The centre's state directory, if its disk space is to be checked.
+        public_url: The dashboard's address, if messages are to link to it.
         now: The clock, for tests.
     """
 
@@ -63,10 +66,12 @@ class Notifier:
         *,
         certificates: Sequence[tuple[str, Path]] = (),
         home: Home | None = None,
+        public_url: str = "",
         now: Callable[[], float] = time.time,
     ) -> None:
         self._store, self._recipients, self._centre = store, recipients, centre
         self._certificates, self._home, self._now = certificates, home, now
+        self._public_url = public_url
         self._next_s = now() + AFTER_START_S
         self._jumps = Jumps()
         self.outbox = Outbox(store, recipients, now=now)
@@ -97,7 +102,8 @@ class Notifier:
 
     def deliver(self, recipient: NotifyConfig) -> None:
         """Deliver a recipient's due notifications."""
-        due = self.outbox.due(recipient.name)
+        stored = self.outbox.due(recipient.name)
+        due = [dataclasses.replace(message, link=link_to(message, self._public_url)) for message in stored]
         while due:
             messages = due if recipient.email else due[:1]
             due = due[len(messages) :]

@@ -46,7 +46,8 @@ class ControlConfig:
     """Listen address, ``host:port``. Port 0 selects a free port."""
 
     public_url: str = ""
-    """The URL at which browsers reach the dashboard, such as ``https://fl.example.org``. Used for single sign-on."""
+    """The URL at which browsers reach the dashboard, such as ``https://fl.example.org``. Used for single sign-on,
+    and for the links in notifications."""
 
     certificate_file: Path | None = None
     """TLS certificate chain in PEM form. Default: a certificate issued by the centre's own CA."""
