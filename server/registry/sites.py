@@ -31,7 +31,7 @@ from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
 from server.registry.marks import KeptMarks
-from server.store import Store, availability_history, site_revisions
+from server.store import Store, availability_history, run_traffic, site_revisions
 from server.store._totals import Totals
 from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, GatewayHeartbeat, Key, Request, Served, Site, Tally, Token
@@ -270,6 +270,7 @@ class Registry:
     def forget_sites(self) -> None:
         """Delete all sites with their keys and history, but keep runs, models and the audit log. For ``fl up`` only."""
         with self.store.write() as session:
+            run_traffic.keep_with_runs(session)
             for table in (Request, Certificate, Token, Key, Counter, Event, Served, Site, Tally, GatewayHeartbeat):
                 session.execute(delete(table))
             availability_history.forget_sites(session)

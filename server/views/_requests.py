@@ -116,7 +116,10 @@ def newest_round(session: Session, run: Run) -> Round | None:
 def describe(
     session: Session, now_s: float, run: Run, requests: Sequence[SiteRequest], visible: Visible, *, suffix: str = ""
 ) -> list[SiteActivity]:
-    """Describe some requests of one run. In the texts, ``suffix`` follows the name of the work."""
+    """Describe some requests of one run. In the texts, ``suffix`` follows the name of the work.
+
+    No time is later than ``now_s``, although the gateway may have rewritten its file since then.
+    """
     newest = newest_round(session, run)
     others = active_runs(session, {request.busy_with for request in requests} - {0}, visible)
     to_estimate: dict[str, list[str]] = defaultdict(list)
@@ -138,13 +141,13 @@ def describe(
                 site=request.site,
                 state=request.state.value,
                 words=f"{doing} since {clock(request.since_s, now_s)}{progress}",
-                since_s=request.since_s,
+                since_s=min(request.since_s, now_s),
                 fraction=fraction,
                 is_estimate=fraction is not None and request.fraction is None,
                 busy_with=busy_with,
-                submitted_s=request.submitted_s,
-                started_s=request.started_s,
-                working_s=request.working_s,
+                submitted_s=min(request.submitted_s, now_s),
+                started_s=request.started_s and min(request.started_s, now_s),
+                working_s=request.working_s and min(request.working_s, now_s),
             )
         )
     return described

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.report import _cost
 from fl.report.prices import NO_PRICES, Prices
-from server.store import _usage
+from server.store import _usage, run_traffic
 from server.store.tables import Counter, RoundReply, Run, Site
 from server.views.page import Visible, find_run, restrict
 
@@ -87,13 +87,7 @@ def of_run(session: Session, run: Run, prices: Prices = NO_PRICES) -> Amount:
     """Return a run's resource usage so far."""
     sums = _usage.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)
     trained = session.execute(select(*_totals(sums.group_by(RoundReply.site).subquery()))).one()
-    counted = session.execute(
-        select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes)).where(
-            Counter.run_id == (run.flower_run or "none")
-        )
-    ).one()
-    down = int(counted[1]) if counted[1] is not None and run.lives == 1 and not run.suspensions else None
-    return _amount(trained, down, prices)
+    return _amount(trained, run_traffic.down_bytes(session, run), prices)
 
 
 def usage(

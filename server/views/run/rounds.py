@@ -179,7 +179,7 @@ def timeline(
     ).all()
     by_site: dict[str, list[Span]] = defaultdict(list)
     for reply in found:
-        by_site[reply.site].append(_span(reply))
+        by_site[reply.site].append(_span(reply, now_s))
     begins = [span.from_s for spans in by_site.values() for span in spans]
     ends = [span.to_s or now_s for spans in by_site.values() for span in spans]
     return Timeline(
@@ -259,12 +259,13 @@ def _words(row: Round, outcomes: Mapping[str, int]) -> str:
             return f"{row.survivors} of {counted(row.cohort, 'site')}"
 
 
-def _span(reply: RoundReply) -> Span:
+def _span(reply: RoundReply, now_s: float) -> Span:
     is_open = reply.outcome == "asked"
+    asked_s = min(reply.at_s, now_s)  # the request may have been stored since ``now_s``
     return from_row(
         Span,
         reply,
-        from_s=reply.at_s if is_open else reply.at_s - (reply.waited_s or 0.0),
+        from_s=asked_s if is_open else reply.at_s - (reply.waited_s or 0.0),
         to_s=None if is_open else reply.at_s,
         report=json.loads(reply.report) if reply.report else {},
     )
