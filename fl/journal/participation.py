@@ -8,6 +8,7 @@ online sites, until it contributes again. It is not absent if it was not sampled
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 from collections.abc import Callable, Collection
 
 from fl.journal import events
@@ -42,12 +43,18 @@ class Participation:
         absent: The sites that are currently absent.
         has_full_round: Whether a round has selected all online sites. The journal of a sampled round does not record
             which sites were offline.
+        num_asked: How many closed rounds have asked each site.
+        num_missed: In how many of those it was absent.
+        last_reasons: Why it was absent from the latest of those.
     """
 
     selected: set[str] = dataclasses.field(default_factory=set)
     contributed: set[str] = dataclasses.field(default_factory=set)
     absent: dict[str, Absence] = dataclasses.field(default_factory=dict)
     has_full_round: bool = False
+    num_asked: Counter[str] = dataclasses.field(default_factory=Counter)
+    num_missed: Counter[str] = dataclasses.field(default_factory=Counter)
+    last_reasons: dict[str, str] = dataclasses.field(default_factory=dict)
 
     def record_failure(self, event: events.ReplyFailed) -> None:
         """Mark a site as absent because its request failed."""
@@ -100,6 +107,7 @@ class Participation:
             if site in cohort and has_cause(absence.reason, Cause.OFFLINE, Cause.REVOKED)
         ]:
             del self.absent[site]  # it is online again, and the round did not need it
+        self._count(cohort, unavailable)
         is_full = bool(cohort) and len(cohort) >= opened.online
         self.has_full_round |= is_full
         for site in self.selected - cohort if is_full else ():
@@ -107,6 +115,12 @@ class Participation:
                 self._mark_absent(site, closed.round, "site_lost", OFFLINE)
             elif site in self.absent and self.absent[site].code == "silent":  # it was not slow, but has gone offline
                 self.absent[site] = dataclasses.replace(self.absent[site], code="site_lost")
+
+    def _count(self, cohort: frozenset[str], unavailable: Collection[str]) -> None:
+        self.num_asked.update(cohort)
+        for site in (self.absent.keys() & cohort).difference(unavailable):
+            self.num_missed[site] += 1
+            self.last_reasons[site] = self.absent[site].reason
 
     def _mark_absent(self, site: str, number: int, code: str, reason: str) -> None:
         earlier = self.absent.get(site)

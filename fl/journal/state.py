@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -73,6 +74,7 @@ class RoundState:
         declines: The reasons of the attempts that sites declined; see ``fl.aggregation.declines``.
         spent_attempt: The latest attempt that was abandoned after unmasking may have been requested; 0 if none.
         histories: For each site whose update landed after a restore, the run's ``round_offset`` then.
+        evaluating_sites: Set once the round is released; see ``RunState.release_round``.
     """
 
     number: int
@@ -92,6 +94,7 @@ class RoundState:
     declines: list[str] = dataclasses.field(default_factory=list)
     spent_attempt: int = 0
     histories: dict[str, int] = dataclasses.field(default_factory=dict)
+    evaluating_sites: tuple[str, ...] | None = None
 
     def extend(self, event: events.CohortExtended) -> None:
         """Add sites to the cohort of the current attempt or of the evaluation."""
@@ -433,11 +436,24 @@ class RunState:
 
     def evaluating_sites(self, number: int) -> set[str]:
         """Return the sites behind a round's evaluation. Masked and private metrics arrive with the next updates."""
+        if (released := self.rounds[number].evaluating_sites) is not None:
+            return set(released)
         if evaluation := self.rounds[number].evaluation:
             return set(evaluation.landed)
         if (following := self.rounds.get(number + 1)) and following.closed:
             return set(following.closed.survivors)
         return {site for recorded in self.sums.get("evaluation", [])[-1:] for site in recorded.survivors}
+
+    def release_round(self, number: int) -> None:
+        """Drop an old round's replies, which grow with the sites, but keep all that a run's summary needs."""
+        entry = self.rounds[number]
+        sites = tuple(sorted(map(sys.intern, self.evaluating_sites(number)))) if "sites" in entry.evaluated else ()
+        previous = self.rounds.get(number - 1)
+        if previous and previous.evaluating_sites == sites:
+            sites = previous.evaluating_sites  # most rounds then share one tuple
+        self.rounds[number] = RoundState(
+            number, committed=entry.committed, evaluated=entry.evaluated, evaluating_sites=sites
+        )
 
     @property
     def run_id(self) -> str:

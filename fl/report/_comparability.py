@@ -15,9 +15,13 @@ def caveat(state: RunState, best: BestRound) -> str | None:
     own_sites = state.evaluating_sites(best.round)
     lacking: set[str] = set()
     differs = False
+    compared = None
     for number, entry in state.rounds.items():
+        if compared is not None and entry.evaluating_sites is compared:  # released rounds share equal sites
+            continue
         names = entry.evaluated["sites"].metrics if "sites" in entry.evaluated else {}
         if reported_name(best.metric, names) in names and (sites := state.evaluating_sites(number)):
+            compared = entry.evaluating_sites
             differs |= sites != own_sites
             lacking |= sites - own_sites
     if not differs or not own_sites:

@@ -2,35 +2,17 @@
 
 from __future__ import annotations
 
-import dataclasses
-import math
 import shlex
 from collections.abc import Iterator, Sequence
-from typing import Literal
 
-from fl.metrics import _declared_directions, direction_of
 from fl.protocol._causes import DECLINED, Cause, has_cause
+from fl.report import waiting
+from fl.report.concern import Concern
 from fl.report.condition import remedy
 from fl.report.facts import Facts
-from fl.report.formatting import (
-    PLACES,
-    labelled,
-    metric,
-    names,
-    plural,
-    progress,
-    size,
-    undefined_phrases,
-)
-from fl.report.render.view import headline_metric
+from fl.report.formatting import names, plural, progress, size, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, RunSummary, SiteMessage, undefined_hint
 from fl.system import _assigned_gpu
-
-DEGRADATION_THRESHOLD = 0.05
-"""A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
-
-_PLACES = tuple(reversed(PLACES))
-"""Metric sources in order of preference: evaluations first, then training."""
 
 ADVICE = {
     "app_invalid": "install the same versions of fedfleet and the app at the site as at the centre",
@@ -71,25 +53,6 @@ APP_ADVICE = {
 """The fixes that differ for a Flower app, which has no run file."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Concern:
-    """A problem or notable event, shown at the top of a report.
-
-    Attributes:
-        level: ``error``, ``warning`` or ``note``.
-        what: What happened.
-        why: The cause, as far as the journal records it.
-        do: The suggested fix.
-        command: The command that applies the fix, if there is one.
-    """
-
-    level: Literal["error", "warning", "note"]
-    what: str
-    why: str
-    do: str = ""
-    command: str | None = None
-
-
 def advice(code: str, *, is_app: bool = False) -> str:
     """Return the suggested fix for a failure code. Sites also send codes, so a code may be unknown."""
     return (ADVICE | APP_ADVICE if is_app else ADVICE).get(code, "check the site's log")
@@ -99,17 +62,26 @@ def concerns(facts: Facts) -> list[Concern]:
     """Return all concerns about a run, the most severe first."""
     found = [
         *_status_concerns(facts),
-        *summary_concerns(facts.summary),
+        *result_concerns(facts.summary),
         *_site_concerns(facts),
         *_round_concerns(facts),
         *_model_concerns(facts),
         *_server_concerns(facts),
     ]
+    return _by_severity(found)
+
+
+def result_concerns(summary: RunSummary) -> list[Concern]:
+    """Return what qualifies a run's result, the most severe first. A report adds the incidents in its journal."""
+    return _by_severity([*summary_concerns(summary), *summary.caveats])
+
+
+def _by_severity(found: Sequence[Concern]) -> list[Concern]:
     return sorted(found, key=lambda concern: ("error", "warning", "note").index(concern.level))
 
 
 def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
-    """Yield the concerns in a run's summary, for the report, the dashboard and comparisons."""
+    """Yield the concerns in a run's summary except its ``caveats``, which a comparison derives across its runs."""
     if never := summary.never_trained:
         reasons = [group.message for group in summary.never_trained_reasons]
         yield Concern(
@@ -210,7 +182,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             level="warning" if facts.condition.level == "warn" else "note",
             what=f"The run is {facts.condition.label}",
             why=run.reason or "",
-            do=f"{done}. The run continues automatically",
+            do=f"{done}. The run {waiting.CONTINUES[run.waiting_for]}",
         )
     elif run.status == "stopped":
         yield Concern(
@@ -223,19 +195,6 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
 
 
 def _site_concerns(facts: Facts) -> Iterator[Concern]:
-    missing = set(facts.summary.missing_sites)
-    often = [
-        site
-        for site in facts.sites
-        if site.name not in missing and 2 * (site.failed + site.late + site.silent) >= site.asked > 1
-    ]
-    if often:
-        yield Concern(
-            level="warning",
-            what=f"{plural(len(often), 'site')} missed half of their rounds or more: {names([s.name for s in often])}",
-            why="; ".join(sorted({site.last_reason for site in often if site.last_reason})[:3]),
-            do="The model is biased towards the other sites. See the suggested fixes in the table of missing replies",
-        )
     if facts.initialisation:
         failed = facts.initialisation
         yield Concern(
@@ -279,55 +238,6 @@ def _model_concerns(facts: Facts) -> Iterator[Concern]:
             what="The latest model is not in the journal's directory",
             why=f"the model file of round {run.rounds_committed} was moved or removed",
             do=f"Its SHA-256 is {run.model_digest}; use this digest to identify a copy",
-        )
-    name = {place: headline_metric(facts, "loss", place) for place in _PLACES}
-    newest = ((entry.number, at, entry.metric(at, name[at])) for entry in facts.rounds[::-1] for at in _PLACES)
-    number, place, loss = next((found for found in newest if found[2] is not None), (0, "training", None))
-    if loss is not None and not math.isfinite(loss):
-        rate = "the learning rate" if run.app else "training.learning_rate"
-        yield Concern(
-            level="error",
-            what=f"The {labelled('loss', is_training=place == 'training')} of round {number} is not finite",
-            why="training diverged",
-            do=f"Lower {rate} in the next run, and check the sites' data",
-        )
-    else:
-        yield from _best_round_concerns(facts)
-
-
-def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
-    best = facts.summary.best
-    if best and best.caveat:  # the curve may only show which sites evaluated
-        return
-    name = best.metric if best else "loss"
-    # Use a single source, because training loss and evaluation loss are not comparable.
-    for place in sorted(_PLACES, key=lambda place: not (best and best.where == place)):
-        curve = {
-            entry.number: value
-            for entry in facts.rounds
-            if (value := entry.metric(place, name)) is not None and math.isfinite(value)
-        }
-        if curve:
-            break
-    else:
-        return
-    is_higher = direction_of(name, _declared_directions(facts.config)) == "higher"
-    last, (choose, word) = max(curve), (max, "highest") if is_higher else (min, "lowest")
-    number = choose(reversed(curve), key=curve.__getitem__)
-    if abs(curve[last] - curve[number]) > DEGRADATION_THRESHOLD * abs(curve[number]):
-        rate = "learning rate" if facts.run.app else "training.learning_rate"
-        do = f"Later rounds made the model worse. Try fewer rounds or a lower {rate}"
-        if best and best.round == number:
-            do += (
-                f". That round's model is {best.model} in the journal"
-                if best.kept
-                else f". That model was not kept; {best.how_to_keep}"
-            )
-        yield Concern(
-            level="note",
-            what=f"The {labelled(name, is_training=place == 'training')} was {word} in round {number}",
-            why=f"it was {metric(name, curve[number])} then and is {metric(name, curve[last])} after round {last}",
-            do=do,
         )
 
 

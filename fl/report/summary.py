@@ -22,6 +22,9 @@ from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
 from fl.report import formatting, state_resets
 from fl.report._round_time import RoundTime, round_time
+from fl.report.caveats import caveats
+from fl.report.concern import Concern
+from fl.report.final_steps import FinalSteps, final_steps
 from fl.report.personalisation import Personalisation, personalisation
 
 if TYPE_CHECKING:
@@ -31,7 +34,17 @@ KEEP_BEST = "set journal.keep_best = true to keep it"
 
 MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
-_OPTIONAL_KEYS = ("lacking", "evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee")
+_OPTIONAL_KEYS = (
+    "lacking",
+    "evidence",
+    "methods",
+    "selection_note",
+    "early_stop",
+    "baseline_progress",
+    "guarantee",
+    "caveats",
+    "final_steps",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +142,10 @@ class RunSummary:
     """How far the sites have trained their local baselines, until that step has finished."""
     guarantee: Guarantee | None = None
     """The last model's differential privacy, if it has ancestors, so that the run's own ε does not hold for it."""
+    caveats: tuple[Concern, ...] = ()
+    """What qualifies its metrics; see ``fl.report.caveats``."""
+    final_steps: FinalSteps | None = None
+    """Set from the last round until the run has completed, if the remaining steps wait for sites."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -304,6 +321,8 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
         round_time=round_time(state, config),
         guarantee=ancestry.inherited_guarantee(state, config),
+        caveats=tuple(caveats(state, config, best, missing)),
+        final_steps=final_steps(state, config),
         **_about_evidence(state, config),
     )
 

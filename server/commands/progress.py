@@ -108,6 +108,12 @@ def print_warnings(summary: RunSummary) -> None:
     """Print all warnings about a run, for a reader who did not see it start."""
     for warning in filter(None, [summary.scaling_warning, *summary.warning_lines()]):
         console.warn(warning)
+    for caveat in summary.caveats:
+        line = f"{caveat.what[0].lower()}{caveat.what[1:]}: {caveat.why}"
+        if caveat.level == "note":
+            console.say(f"note: {line}")
+        else:
+            console.warn(line)
 
 
 def _print_evidence(summary: RunSummary) -> None:

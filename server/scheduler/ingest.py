@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session
 from fl.config.names import printable
 from fl.journal import events
 from fl.journal.event_log import Reader
-from fl.journal.state import PROGRESS_EVENTS, Record, RoundState, RunState
+from fl.journal.state import PROGRESS_EVENTS, Record, RunState
 from fl.protocol.port import EVALUATION
 from fl.report.facts._outcomes import STORED_OUTCOME, Change
 from fl.report.facts.history import History
@@ -287,8 +287,8 @@ class Ingest:
         self._timing.apply(record)
         changes = self._history.apply(float(record.seq), record)  # rows take their times from the records
         self._breakdown.apply(record)
-        if isinstance(record.event, events.RoundCommitted) and (old := self._state.rounds.get(record.event.round - 2)):
-            self._state.rounds[old.number] = RoundState(old.number, committed=old.committed, evaluated=old.evaluated)
+        if isinstance(record.event, events.RoundCommitted) and record.event.round - 2 in self._state.rounds:
+            self._state.release_round(record.event.round - 2)
         return changes
 
     def _record_progress(self, session: Session, run: Run, event: events.Event, at_s: float) -> None:

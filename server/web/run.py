@@ -16,7 +16,7 @@ from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, Run
 from fl.errors import FLError, InputError
 from fl.metrics import CLIPPED_LOSS
 from fl.report import diagnostics, formatting
-from fl.report.advice import summary_concerns
+from fl.report.advice import result_concerns
 from fl.report.analysis import AnalysisResult
 from fl.report.breakdown import Breakdown, SiteRow
 from fl.report.export import table_file_names
@@ -108,7 +108,7 @@ def show_run(request: Request, name: str, before: str = "", round: str = "") -> 
         origin = stage_runs.origin(session, run.number)
     template, variables_of = _PAGES[found.run_kind]
     variables = variables_of(_PageRequest(context, visible, run, found, now_s, before, selected_round))
-    concerns = list(summary_concerns(found.summary or RunSummary()))
+    concerns = result_concerns(found.summary or RunSummary())
     return render(request, template, current, run=found, origin=origin, concerns=concerns, **variables)
 
 

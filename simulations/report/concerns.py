@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 
 from fl.metrics import direction_hint, loss_name
 from fl.report import formatting
-from fl.report.advice import Concern, advice, summary_concerns
+from fl.report.advice import advice, summary_concerns
+from fl.report.concern import Concern
 from fl.report.formatting import names, plural
 from fl.report.summary import split_warning
 from simulations.outcome import PERSONALISED

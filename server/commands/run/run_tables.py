@@ -34,6 +34,7 @@ def overview(
         ("tags", printable(" ".join(run.row.tags))),
         ("note", printable(run.row.note)),
         ("state", headline(run.row.label, run.row.words)),
+        ("outlook", run.row.outlook),
         ("completes", completion(run.row)),
         ("sites", selected_sites(run)),
         ("started by", f"{run.row.submitted_by}, {format_time(run.row.submitted_s)}"),

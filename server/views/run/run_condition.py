@@ -7,17 +7,19 @@ queue, the sites that a run waits for, the status text and the suggested command
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 
 from pydantic import TypeAdapter
 
+from fl.report import waiting
 from fl.report.condition import Condition, Level, condition_of, remedy
 from fl.report.formatting import plural, progress
 from fl.report.summary import RunSummary
 from server.registry.roster import SIGN_COMMAND
 from server.store.tables import Run
 from server.views._advice import advise
-from server.views.run.waits import Waits
-from server.views.site.condition import ago, span
+from server.views.run.waits import Waits, format_site_names
+from server.views.site.condition import ago, clock, span
 
 _SUMMARY = TypeAdapter(RunSummary)
 
@@ -31,6 +33,7 @@ class RunCondition:
     label: str
     words: str
     advice: str
+    outlook: str
     missing_sites: tuple[str, ...]
     reasons: tuple[str, ...]
     """Why sites are missing, one line per reason."""
@@ -61,7 +64,8 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
         level=condition.level,
         label=condition.label,
         words=words,
-        advice=SIGN_COMMAND if waits and waits.is_for_roster else _advice(run, condition, summary),
+        advice=_wait_advice(run, waits, summary) if waits and waits.is_held_up else _advice(run, condition, summary),
+        outlook=_outlook(run, now_s, waits) if waits and waits.is_held_up else "",
         missing_sites=summary.missing_sites if summary else (),
         reasons=tuple(summary.failure_lines()) if summary else (),
     )
@@ -75,14 +79,51 @@ def summary_of(run: Run) -> RunSummary | None:
 def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary | None) -> Condition:
     if run.state == "queued" and run.start_s > now_s:
         return Condition.named("scheduled")
-    cause = None
-    if waits and waits.is_held_up:
-        cause = "approval" if waits.is_for_approval else "hours" if waits.is_for_hours else "sites"
-        cause = "space" if waits.is_for_space else cause
+    cause = _cause(waits) if waits and waits.is_held_up else None
     condition = condition_of(run.state, summary, cause)
     if condition.name == "running" and waits and waits.delay:
         return Condition.named(waits.delay.condition)
     return condition
+
+
+def _cause(waits: Waits) -> str:
+    if waits.is_for_space:
+        return "space"
+    if waits.is_for_approval:
+        return "approval"
+    return "hours" if waits.is_for_hours else "sites"
+
+
+def _outlook(run: Run, now_s: float, waits: Waits) -> str:
+    """Say when a waiting run continues, and what happens at its deadline."""
+    continues = f"the run {waiting.CONTINUES[_cause(waits)]}"
+    if waits.until_s is None or waits.until_s <= now_s:
+        return continues
+    deadline = "ends" if waits.at_deadline == "fails" and run.resume_disabled else waits.at_deadline
+    when = f"at {clock(waits.until_s, now_s)} UTC"
+    return f"{continues}. {waiting.AT_DEADLINE[deadline].format(when=when)}"
+
+
+def _wait_advice(run: Run, waits: Waits, summary: RunSummary | None) -> str:
+    if waits.is_for_roster:
+        return SIGN_COMMAND
+    if waits.is_for_space:
+        return "enlarge the volume, or delete finished runs: fl run delete RUN"
+    if waits.is_for_hours:
+        return ""
+    if waits.is_for_approval:
+        return f"ask {_owners(waits.sites)} to review the study"
+    if not waits.sites:
+        return f"connect more sites, or: fl run stop {run.name}"
+    only_site = waits.sites[0] if len(waits.sites) == 1 else ""
+    ask = f"ask {_owners(waits.sites)} to check {'the site' if only_site else 'their sites'}"
+    if run.wait and summary and summary.final_steps:
+        return f"{ask}, or finish with: fl run resume {run.name} --without {only_site or 'SITE'}"
+    return f"{ask}: fl site status"
+
+
+def _owners(sites: Sequence[str]) -> str:
+    return f"the {'owner' if len(sites) == 1 else 'owners'} of {format_site_names(sites)}"
 
 
 def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
@@ -136,13 +177,6 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
         return resume if fix.resumes else log
     if run.state in ("failed", "paused", "stopped"):
         return resume
-    if condition.name == "waiting_for_sites" and run.state == "running" and run.app_summary.get("waiting"):
-        return f"connect more sites, or: fl run stop {run.name}"
-    is_in_final_steps = not run.is_app and 0 < run.rounds_wanted == run.rounds_done
-    if condition.name == "waiting_for_sites" and run.wait and is_in_final_steps:
-        return f"bring the sites back, or finish with: fl run resume {run.name} --without SITE"
-    if condition.name == "waiting_for_space":
-        return "enlarge the volume, or delete finished runs: fl run delete RUN"
     if condition.name == "interrupted":
         return log
     return advise(f"fl run show {run.name}", "open") if condition.level == "warn" else ""

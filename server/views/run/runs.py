@@ -24,6 +24,7 @@ from server.views.page import Visible, find_run, restrict
 from server.views.run import run_condition
 from server.views.run._activity import Activity, activity
 from server.views.run._delays import MIN_EXCESS_S
+from server.views.run.resume_choices import ResumeChoices, resume_choices
 from server.views.run.run_metrics import MetricValues
 from server.views.run.waits import Waits, waits
 from server.views.site.condition import Level
@@ -52,6 +53,8 @@ class RunRow:
     """Status text, e.g. ``round 7 of 20``."""
     advice: str
     """The suggested command; empty if no action is needed."""
+    outlook: str = ""
+    """When a waiting run continues, and what happens at its deadline; empty for any other."""
     can: tuple[str, ...]
     """The actions that its state allows, out of ``pause``, ``stop`` and ``resume``."""
     rounds_done: int
@@ -133,6 +136,8 @@ class RunDetail:
     """The privacy loss so far of a Flower app whose secure rounds are private."""
     activity: Activity | None = None
     """What its sites are doing; ``None`` if it has no unanswered request."""
+    resume_choices: ResumeChoices = dataclasses.field(default_factory=ResumeChoices)
+    """The choices of ``fl run resume`` that apply now."""
 
     @property
     def run_kind(self) -> RunKind:
@@ -165,6 +170,7 @@ def run(
     return RunDetail(
         row=row_with_completion(session, found, now_s, wait),
         activity=activity(session, now_s, found, wait, visible),
+        resume_choices=resume_choices(session, now_s, found, wait),
         reason=found.reason,
         config=config,
         sites=json.loads(found.sites or "{}"),
@@ -250,6 +256,7 @@ def run_row(run: Run, now_s: float, waits: Waits | None = None) -> RunRow:
         label=found.label,
         words=found.words,
         advice=found.advice,
+        outlook=found.outlook,
         missing_sites=found.missing_sites,
         can=tuple(_allowed_actions(run)),
         dataset=run.dataset or "",

@@ -7,7 +7,7 @@ import dataclasses
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
@@ -19,6 +19,7 @@ from fl.protocol import _room
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, has_cause, without_causes
 from fl.protocol.approval import is_pending
+from fl.report.waiting import Deadline
 from fl.system.text import counted
 from server._activity import SiteRequest
 from server.home import Home
@@ -31,8 +32,12 @@ from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
 from server.views import _requests
 from server.views.run._delays import Delay, delay_of
-from server.views.site.condition import OFFLINE_AFTER_S, clock, report_of
+from server.views.run.awaited_sites import absent_sites, final_steps_of, is_online, usable_sites
+from server.views.site.condition import clock, report_of
 from server.views.site.fleet import gateway_down_since
+
+if TYPE_CHECKING:
+    from fl.runfile._timeouts import Timeouts
 
 ACTIVE_OR_SUSPENDED = Run.state.in_(sorted(ACTIVE)) | ((Run.state == "queued") & (Run.wait != ""))
 """Selects the runs that may be waiting for sites."""
@@ -89,6 +94,8 @@ class Waits:
     """The number of awaited sites that are busy with another run, or wait for room in their clusters."""
     delay: Delay | None = None
     """Set if an attempt of the round was abandoned, or the round takes far longer than usual."""
+    at_deadline: Deadline = "fails"
+    """What happens at ``until_s``."""
 
 
 def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, Waits]:
@@ -118,7 +125,7 @@ def _with_outdated_sites(session: Session, run: Run, wait: Waits) -> Waits:
     if not (sites := site_revisions.outdated(session, selected)):
         return wait
     cause = site_revisions.describe(sites)
-    return dataclasses.replace(wait, words=f"{wait.words}; {cause}", sites=wait.sites or tuple(sites[:100]))
+    return dataclasses.replace(wait, words=f"{wait.words}; {cause}", sites=_with_sites(wait, sites))
 
 
 def _with_unsigned_sites(session: Session, run: Run, wait: Waits) -> Waits:
@@ -128,7 +135,11 @@ def _with_unsigned_sites(session: Session, run: Run, wait: Waits) -> Waits:
     if not (sites := _unsigned_sites(session, run)):
         return wait
     words = f"{wait.words}; {describe_unsigned(sites)}"
-    return dataclasses.replace(wait, words=words, sites=wait.sites or tuple(sorted(sites)[:100]), is_for_roster=True)
+    return dataclasses.replace(wait, words=words, sites=_with_sites(wait, sites), is_for_roster=True)
+
+
+def _with_sites(wait: Waits, more: Iterable[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys([*wait.sites, *sorted(more)]))[:100]
 
 
 def _unsigned_sites(session: Session, run: Run) -> frozenset[str]:
@@ -143,12 +154,14 @@ def _unsigned_sites(session: Session, run: Run) -> frozenset[str]:
 def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
     wait = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
     newest = _requests.newest_round(session, run)
+    if wait is None and not run.is_app:
+        wait = _for_final_steps(session, now_s, run)
     if wait is None or wait.is_for_hours:
         closed_s = (newest.closed_s or 0.0) if newest else 0.0  # a straggler's request is not awaited
         requests = [one for one in _requests.of_run(session, now_s, run).values() if one.submitted_s >= closed_s]
         if wait:  # the run may have continued without the closed sites
             requests = [one for one in requests if one.submitted_s > wait.since_s and one.state is State.WORKING]
-        wait = _for_requests(run, _requests.by_site(requests)) if requests else wait
+        wait = _for_requests(session, now_s, run, _requests.by_site(requests)) if requests else wait
     delay = delay_of(session, now_s, run, newest) if newest else None
     if delay and wait is None:
         wait = _held_up(run, "waits for the next attempt", (), delay.since_s, None)
@@ -156,13 +169,47 @@ def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
     return wait and dataclasses.replace(wait, delay=delay)
 
 
-def _for_requests(run: Run, requests: Mapping[str, SiteRequest]) -> Waits:
+def _for_requests(session: Session, now_s: float, run: Run, requests: Mapping[str, SiteRequest]) -> Waits:
     """Return the wait for requests that no round records, such as queries and masked evaluations."""
     sites = sorted(requests)
     busy = _busy_sites(requests, sites)
     words = f"waits for {format_site_names(sites)}{_busy_words(requests, sites)}"
     since_s = min(request.submitted_s for request in requests.values())
-    return dataclasses.replace(_held_up(run, words, sites, since_s, None), is_held_up=False, queued=len(busy))
+    wait = dataclasses.replace(_held_up(run, words, sites, since_s, None), is_held_up=False, queued=len(busy))
+    if any(request.state is not State.SILENT for request in requests.values()):
+        return wait
+    absent = absent_sites(session, now_s, sites)
+    if len(absent) < len(sites):
+        return wait
+    return dataclasses.replace(wait, words=f"{words}; {_room.describe(absent)}", is_held_up=True)
+
+
+def _naming(wait: Waits, absent: Mapping[str, str]) -> Waits:
+    if not absent:
+        return wait
+    return dataclasses.replace(wait, words=f"{wait.words}; {_room.describe(absent)}", sites=_with_sites(wait, absent))
+
+
+def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
+    """Return the wait of a run that lacks a site after its last round, and has not been suspended yet."""
+    steps = final_steps_of(run)
+    absent = absent_sites(session, now_s, steps.sites if steps else ())
+    offline = {site: reason for site, reason in absent.items() if reason == _room.OFFLINE}
+    if not offline or any(one.state is not State.SILENT for one in _requests.of_run(session, now_s, run).values()):
+        return None
+    query = select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(sorted(offline)[:MAX_SITES_IN_QUERY]))
+    newest = _requests.newest_round(session, run)
+    since_s = max(run.changed_s, session.scalar(query) or 0.0, (newest.committed_s or 0.0) if newest else 0.0)
+    timeouts = _timeouts(run)
+    until_s = since_s + (timeouts.offline_s if timeouts.outage_s is None else timeouts.outage_s)
+    return _naming(_for_offline_sites(now_s, run, since_s, until_s, set()), offline)
+
+
+def _timeouts(run: Run) -> Timeouts:
+    from fl.runfile import RoundConfig  # imported late: clients do not need the engine
+    from fl.runfile._timeouts import Timeouts
+
+    return Timeouts.of(load(RoundConfig, run.run_file.get("round", {}), table="round"))
 
 
 def _busy_sites(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> list[str]:
@@ -224,7 +271,7 @@ def _for_reconnection(session: Session, now_s: float, run: Run) -> Waits | None:
     if hold is None or hold.until_s <= now_s:
         return None
     words = f"waits for {format_site_names(hold.sites)} to reconnect{_until(hold.until_s, now_s)}"
-    return _held_up(run, words, hold.sites, hold.since_s, hold.until_s)
+    return dataclasses.replace(_held_up(run, words, hold.sites, hold.since_s, hold.until_s), at_deadline="needs_quorum")
 
 
 def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Waits:
@@ -235,25 +282,23 @@ def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Wa
         return _for_windows(session, now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     full = _without_space(session, now_s, run)
     for_sites = _for_offline_sites(now_s, run, wait.since_s, wait.until_s, full)
-    if not wait.outage or full.issuperset(wait.sites):
+    if not wait.outage:
+        return _naming(for_sites, absent_sites(session, now_s, usable_sites(session, run)))
+    if full.issuperset(wait.sites):
         return for_sites
     return dataclasses.replace(for_sites, words=f"{for_sites.words}; {wait.outage}", sites=wait.sites)
-
-
-def _is_online(now_s: float) -> ColumnElement[bool]:
-    return (Site.seen_s > now_s - OFFLINE_AFTER_S) & Site.disconnected_s.is_(None)
 
 
 def _is_available(session: Session, now_s: float) -> ColumnElement[bool]:
     """Select the sites that can work for a run."""
     if gateway_down_since(session, now_s) is not None:
         return false()
-    return (Site.state == "active") & _is_online(now_s) & ~_space.is_site_full() & ~site_revisions.is_incompatible()
+    return (Site.state == "active") & is_online(now_s) & ~_space.is_site_full() & ~site_revisions.is_incompatible()
 
 
 def _without_space(session: Session, now_s: float, run: Run) -> set[str]:
     """Return those of a run's sites that report a full disk."""
-    full = set(session.scalars(select(Site.id).where(Site.state == "active", _is_online(now_s), _space.is_site_full())))
+    full = set(session.scalars(select(Site.id).where(Site.state == "active", is_online(now_s), _space.is_site_full())))
     return full.intersection(run.run_file.get("round", {}).get("sites") or full)
 
 
@@ -285,7 +330,7 @@ def _for_windows(
         words = f"waits for the owner of {format_site_names(names)}: {without_causes(reasons[names[0]])}"
         return _held_up(run, words, names, since_s, None)
     words = f"waits for the training window of {format_site_names(sites, total)}{_until(until_s, now_s)}"
-    return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_hours=True)
+    return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_hours=True, at_deadline="opens")
 
 
 def _awaited_owners(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
@@ -317,14 +362,15 @@ def _for_approval(
     words = f"waiting for approval by {names}"
     if any(has_cause(reason, Cause.UNMASKED) for reason in reasons):
         words += "; the run is not masked"
-    return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_approval=True)
+    wait = _held_up(run, words, sites, since_s, until_s)
+    return dataclasses.replace(wait, is_for_approval=True, at_deadline="needs_quorum")
 
 
 def _app_waits(session: Session, now_s: float, run: Run) -> Waits | None:
     """Return what a Flower app waits for: approvals, the end of its replay, more sites, or replies."""
     reports = session.execute(
         select(Site.id, Site.report)
-        .where(_is_online(now_s), Site.report.contains(json.dumps(run.name), autoescape=True))
+        .where(is_online(now_s), Site.report.contains(json.dumps(run.name), autoescape=True))
         .order_by(Site.id)
     )
     sites = [site for site, report in reports if run.name in report_of(report).pending]
@@ -403,6 +449,7 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
             until_s=until_s,
             is_held_up=is_held_up,
             queued=len(busy),
+            at_deadline="attempt_ends",
             **common,
         )
     if newest.state == "open" and (closed := _for_closed_sites(session, now_s, run, newest)):
@@ -451,7 +498,7 @@ def _slow_transfers(session: Session, now_s: float, sites: Sequence[str]) -> str
     key = json.dumps("transfer_ends_s")
     reports = session.execute(
         select(Site.id, Site.report).where(
-            _is_online(now_s),
+            is_online(now_s),
             Site.id.in_(sites) if len(sites) <= MAX_SITES_IN_QUERY else true(),
             Site.report.contains(key, autoescape=True),
             ~Site.report.contains(f"{key}:null", autoescape=True),
@@ -470,7 +517,9 @@ def _until(until_s: float | None, now_s: float) -> str:
 
 def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, released_s: float) -> Waits | None:
     """Return the waiting state of a run that has no open round because too few sites are online."""
-    if run.is_app or 0 < run.rounds_wanted <= run.rounds_done:  # an app may compute for any time between rounds
+    if run.is_app:  # it may compute for any time between rounds
+        return None
+    if 0 < run.rounds_wanted <= run.rounds_done or final_steps_of(run):
         return None
     since_s, full = max(run.changed_s, released_s), set[str]()
     if newest:
@@ -486,7 +535,6 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
         return None  # a query may need fewer sites than a round
     from fl.aggregation.cohort import min_sites_online  # imported late: clients do not need the engine
     from fl.runfile import RoundConfig
-    from fl.runfile._timeouts import Timeouts
     from fl.secagg.parameters import MIN_SITES
 
     config = load(RoundConfig, run.run_file.get("round", {}), table="round")
@@ -506,16 +554,19 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
         missing = sorted(set(cohort) - online)[:MAX_SITES_IN_QUERY]
         lost_s = session.scalar(select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(missing)))
         since_s = max(since_s, summary.get("summed_s", 0.0), min(lost_s or 0.0, now_s))
-    limit_s = Timeouts.of(config).outage_s
+    limit_s = _timeouts(run).outage_s
     if limit_s is None or full or not (newest or cohort):
         limit_s = config.wait_s
-    return _for_offline_sites(now_s, run, since_s, since_s + limit_s, full | _without_space(session, now_s, run))
+    wait = _for_offline_sites(now_s, run, since_s, since_s + limit_s, full | _without_space(session, now_s, run))
+    return _naming(wait, absent_sites(session, now_s, usable_sites(session, run)))
 
 
 def _for_offline_sites(now_s: float, run: Run, since_s: float, until_s: float | None, full: set[str]) -> Waits:
     words = f"waits for enough sites since {clock(since_s, now_s)}{_until(until_s, now_s)}"
     words += f"; no disk space at {format_site_names(sorted(full))}" if full else ""
-    return dataclasses.replace(_held_up(run, words, sorted(full), since_s, until_s), round=run.rounds_done + 1)
+    wait = dataclasses.replace(_held_up(run, words, sorted(full), since_s, until_s), round=run.rounds_done + 1)
+    steps = final_steps_of(run)
+    return dataclasses.replace(wait, at_deadline="completes") if steps and not steps.is_binding else wait
 
 
 def format_site_names(sites: Sequence[str], total: int = 0) -> str:
