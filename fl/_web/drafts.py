@@ -39,7 +39,7 @@ class Drafts(abc.ABC):
         secret = secrets.token_urlsafe(32)
         text = json.dumps(dataclasses.asdict(form) | {"csrf": ""}, ensure_ascii=False)
         self._put(sealing.name_of(secret), sealing.seal(secret, text))
-        cookie = _cookie_name(request, form.page, is_secure=is_secure)
+        cookie = _cookie_name(form.page, is_secure=is_secure)
         response.set_cookie(cookie, secret, max_age=LIFETIME_S, secure=is_secure, httponly=True, samesite="lax")
 
     def restore(self, request: Request, page: str, response: Response, *, is_secure: bool) -> Response:
@@ -51,7 +51,7 @@ class Drafts(abc.ABC):
             response: The rendered page.
             is_secure: Whether the browser uses HTTPS.
         """
-        cookie = _cookie_name(request, page, is_secure=is_secure)
+        cookie = _cookie_name(page, is_secure=is_secure)
         secret = request.cookies.get(cookie)
         is_live_update = request.headers.get("sec-fetch-mode", "navigate") != "navigate"
         if not secret or request.method != "GET" or is_live_update:
@@ -93,8 +93,6 @@ class MemoryDrafts(Drafts):
         return sealed if time.time() < expires_s else None
 
 
-def _cookie_name(request: Request, page: str, *, is_secure: bool) -> str:
-    """The name depends on the port too, because the ports of a host share their cookies."""
-    address = request.headers.get("host", "") + page
+def _cookie_name(page: str, *, is_secure: bool) -> str:
     prefix = "__Host-" if is_secure else ""
-    return f"{prefix}fedfleet_draft_{hashlib.sha256(address.encode()).hexdigest()[:12]}"
+    return f"{prefix}fedfleet_draft_{hashlib.sha256(page.encode()).hexdigest()[:12]}"

@@ -4,9 +4,12 @@ import contextlib
 import signal
 import ssl
 import subprocess
+import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
+import tomli_w
 
 from fl import cli
 from fl.errors import UnreachableError
@@ -17,6 +20,7 @@ from server.client import Client
 from server.registry.registrar import Registrar
 from server.store.audit import Actor
 from server.store.backends import VARIABLE
+from tests.support.forms import open_form
 from tests.support.members import make_centre
 from tests.support.real_centre import RealCentre
 
@@ -49,10 +53,15 @@ class Api:
         self.url, self.log = f"https://{address}", folder / "api.log"
         with centre.client() as main:
             argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--control-plane", main.url]
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen([*argv, "--listen", address], stdout=log, stderr=log)
         self.ca, self.token = centre.home.control / "authorities.pem", token
-        centre.wait(self.answers, "the API")
+        self._centre = centre
+        self._argv = [*argv, "--listen", address]
+        self.start()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(self._argv, stdout=log, stderr=log)
+        self._centre.wait(self.answers, "the API")
 
     def answers(self):
         assert self.process.poll() is None, self.log.read_text()
@@ -120,6 +129,92 @@ def test_a_run_is_started_at_one_replica_and_followed_at_another(centre, apis):
         # Only SuperLink has the log, and it listens on the control plane's loopback interface.
         assert "round 2" in first.log(name).text
         assert [row.name for row in first.runs()] == [row.name for row in second.runs()]
+
+
+def sign_in(page, api, path):
+    page.goto(api.url + path)
+    page.get_by_label("Access token").fill(api.token)
+    page.get_by_role("button", name="Sign in").click()
+    page.get_by_role("button", name="Sign out").wait_for()
+
+
+def read_form(page, button):
+    form = page.get_by_role("button", name=button).locator("xpath=ancestor::form")
+    return form.evaluate("form => [form.getAttribute('action'), [...new FormData(form)]]")
+
+
+def send_to(page, api, form):
+    """Send a form to a replica, as a load balancer would. The ports of a host share their cookies."""
+    page.goto(f"{api.url}/flwr")
+    submit = """([action, fields]) => {
+        const create = (tag, properties) => Object.assign(document.createElement(tag), properties);
+        const form = create("form", { method: "post", action });
+        form.append(...fields.map(([name, value]) => create("textarea", { name, value })));
+        document.body.appendChild(form).submit();
+    }"""
+    with page.expect_navigation():
+        page.evaluate(submit, form)
+
+
+def audited(api, action):
+    trust = ssl.create_default_context(cafile=str(api.ca))
+    with httpx.Client(verify=trust, headers={"Authorization": f"Bearer {api.token}"}) as http:
+        rows = http.get(f"{api.url}/api/v1/audit", params={"action": action}).json()["items"]
+    return [row["subject"] for row in rows if row["via"] == "web"]
+
+
+@pytest.mark.browser
+def test_a_repeated_form_acts_once_at_another_replica_and_after_a_restart(apis, chromium):
+    with chromium.new_context(ignore_https_errors=True) as context:
+        page = context.new_page()
+        sign_in(page, apis[0], "/admin/users/ada")
+        page.locator("summary", has_text="Create a token").click()
+        token_form = read_form(page, "Yes, create a token")
+        page.get_by_role("button", name="Yes, create a token").click()
+        token = page.locator("#token").inner_text()
+        page.goto(f"{apis[0].url}/runs/new")
+        page.get_by_label("Run file, TOML").fill(tomli_w.dumps(RUN))
+        page.get_by_label("Earliest start").fill("2100-01-01T00:00")
+        run_form = read_form(page, "Check and start")
+        page.get_by_role("button", name="Check and start").click()
+        page.get_by_text("Submitted by ada").wait_for()
+        run_path = urllib.parse.urlsplit(page.url).path
+
+        apis[0].process.kill()
+        apis[0].process.wait()
+        apis[0].start()
+        for api in reversed(apis):
+            send_to(page, api, token_form)
+            assert page.locator("#token").inner_text() == token
+            send_to(page, api, run_form)
+            assert urllib.parse.urlsplit(page.url).path == run_path
+    assert (audited(apis[1], "token.add"), len(audited(apis[1], "run.start"))) == (["ada"], 1)
+
+
+@pytest.mark.browser
+def test_input_that_one_replica_kept_is_restored_by_another(apis, chromium):
+    with chromium.new_context(ignore_https_errors=True) as context:
+        page = context.new_page()
+        sign_in(page, apis[0], "/admin/projects")
+        page.get_by_label("Description").fill("typed at the first replica")
+        page.get_by_label("Name").fill("eyes")
+        context.clear_cookies()
+        page.get_by_role("button", name="Create the project").click()
+        page.get_by_text("Your session had ended").wait_for()
+        sign_in(page, apis[1], "/admin/projects")
+        assert page.get_by_label("Description").input_value() == "typed at the first replica"
+    assert audited(apis[1], "project.add") == []
+
+
+def test_simultaneous_copies_of_a_form_at_two_replicas_act_once(apis):
+    trust = ssl.create_default_context(cafile=str(apis[0].ca))
+    with httpx.Client(verify=trust, base_url=apis[0].url) as browser:
+        browser.post("/sign-in", data={"token": apis[0].token})
+        form = open_form(browser, "/admin/invitations", "/admin/invitations/invite").filled(site="twice")
+        with ThreadPoolExecutor(6) as pool:
+            answers = list(pool.map(lambda api: browser.post(api.url + form.action, data=form.fields), apis * 3))
+    assert {(answer.status_code, answer.text) for answer in answers} == {(200, answers[0].text)}
+    assert audited(apis[1], "site.add") == ["twice"]
 
 
 def test_a_site_revoked_at_one_replica_is_revoked_at_all(centre, apis):

@@ -27,6 +27,7 @@ class Dashboard:
         self.control_plane = fleet.control_plane
         self.actions = self.control_plane.actions
         web.install(self.control_plane.app)
+        control_planes.share_routes(self.control_plane.app)
         self._add_users()
         self._add_runs_and_models(fleet)
         self._add_sites()
@@ -44,7 +45,7 @@ class Dashboard:
             session.execute(update(WebSession).values(expires_s=time.time() - 1))
 
     def sign_in(self):
-        assert self.browser.post("/sign-in", data={"token": self._token}).status_code == 303
+        assert self.browser.post("/sign-in", data={"token": self.token}).status_code == 303
 
     def _add_users(self):
         users = self.actions.users
@@ -55,7 +56,7 @@ class Dashboard:
         users.disable_user(OPERATOR, "gone")
         users.add_token(OPERATOR, "bob")
         users.add_token(OPERATOR, "ada", TOKEN_NAME, prefix=TOKEN_PREFIX)
-        self._token = users.add_token(OPERATOR, "ada").secret
+        self.token = users.add_token(OPERATOR, "ada").secret
         _, self.login_code = DeviceLogins(users).start("192.0.2.1")
         self.actions.projects.update(OPERATOR, "mri", is_archived=True)
 
@@ -102,8 +103,8 @@ CASES = [
     Case("/models", "/releases/continue", "release.continue"),
     Case("/models", "/releases/withdraw", "release.withdraw"),
     Case(f"{PIPELINES}/idle", f"{PIPELINES}/idle/trigger", "pipeline.trigger", {"force": "on"}),
-    Case(f"{PIPELINES}/busy", f"{PIPELINES}/busy/cancel", "pipeline.cancel"),
-    Case(f"{PIPELINES}/busy/1", f"{PIPELINES}/busy/cancel", "pipeline.cancel"),
+    Case(f"{PIPELINES}/busy", f"{PIPELINES}/busy/cancel", "pipeline.cancelled"),
+    Case(f"{PIPELINES}/busy/1", f"{PIPELINES}/busy/cancel", "pipeline.cancelled"),
     Case(f"{PIPELINES}/idle", f"{PIPELINES}/idle/suspend", "pipeline.suspend", REASON),
     Case(f"{PIPELINES}/suspended", f"{PIPELINES}/suspended/resume", "pipeline.resume"),
     Case("/flwr", "/flwr/revoke", "token.revoke", has_state=False),
