@@ -90,6 +90,17 @@ def archiving(project: ProjectRow) -> State:
     return {"Archived": _yes_or_no(project.archived_s is not None)}
 
 
+def run_interruption(state: str, resume_disabled: str) -> State:
+    """Whether a run is under way, and could continue afterwards. No progress of the run delays a stop."""
+    is_under_way = state in ("queued", "starting", "running", "interrupted")
+    return {"State": "under way" if is_under_way else state, "Can be resumed": _yes_or_no(not resume_disabled)}
+
+
+def run_resumption(state: str, changed_s: float) -> State:
+    """How and when a run has ended or begun to wait, because a later failure may have another cause."""
+    return {"State": state, "Since": when(changed_s, seconds=True)}
+
+
 def note(text: str) -> State:
     """The note that a new one replaces. A browser changes line endings."""
     return {"Note": "\n".join(text.splitlines())}
