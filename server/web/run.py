@@ -6,11 +6,13 @@ import dataclasses
 import time
 import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
+from sqlalchemy.orm import Session
 
+from fl._web.forms import State
 from fl.aggregation.private import describe_guarantee
 from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind, is_masked
 from fl.errors import FLError, InputError
@@ -34,11 +36,13 @@ from server.views.page import MAX_PAGE_SIZE, Visible, find_run
 from server.views.run import run_results, stage_runs
 from server.views.run import runs as views
 from server.views.run._activity import Activity
+from server.views.run.resume_choices import MAX_SITES
 from server.views.run.rounds import RoundRow, SiteSpans, Span, Timeline, rounds, timeline
 from server.views.run.run_log import readable
 from server.views.usage import of_run
-from server.web import _timeline
-from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
+from server.web import _timeline, form_states
+from server.web.forms import OperatorForm
+from server.web.page import authenticate_view, number, redirect_with_message, render
 
 router = APIRouter()
 
@@ -252,16 +256,53 @@ def _download_files(request: Request, name: str) -> Response:
     return _run_files.download_run_archive(request, authenticate_view(request), name)
 
 
+@router.post("/runs/{name}/resume")
+def resume_run(
+    request: Request,
+    form: OperatorForm,
+    name: str,
+    choice: Annotated[Literal["", "without", "reset_missing_state"], Form()] = "",
+    without: Annotated[list[str] | None, Form(max_length=MAX_SITES)] = None,
+) -> Response:
+    """Resume a run, with one of the choices of ``fl run resume`` or with none."""
+    run_name = _visible_run(request, form.current, name).name
+    actor, runs = form.current.actor, form.context.actions.runs
+
+    def state(session: Session) -> State:
+        run = find_run(session, run_name, None)
+        return form_states.run_resumption(run.state, run.changed_s)
+
+    def resume() -> Response:
+        runs.resume(actor, run_name, reset_missing_state=choice == "reset_missing_state")
+        return redirect_with_message(f"/runs/{run_name}", "The run was queued again.")
+
+    def finish_without() -> Response:
+        if not without:
+            raise InputError("no site is chosen, so nothing was done", hint="go back, and tick at least one site")
+        runs.continue_without(actor, run_name, without)
+        if _visible_run(request, form.current, name).state != "queued":
+            runs.resume(actor, run_name)
+        return redirect_with_message(f"/runs/{run_name}", f"The run no longer waits for {formatting.names(without)}.")
+
+    return form.apply(finish_without if choice == "without" else resume, state=state)
+
+
 @router.post("/runs/{name}/{change}")
-def change_run(request: Request, name: str, change: str, csrf: Annotated[str, Form(max_length=128)] = "") -> Response:
-    """Pause, stop or resume a run."""
-    current, context = authenticate_form(request, csrf, role="operator"), context_of(request)
-    found, runs = _visible_run(request, current, name).name, context.actions.runs
-    actions = {"pause": runs.pause, "stop": runs.stop, "resume": runs.resume}
-    if change not in actions:
-        raise InputError(f"unknown run action {change[:40]!r}", hint="pause, stop or resume")
-    actions[change](current.actor, found)
-    return redirect_with_message(f"/runs/{found}", f"The run is asked to {change}.")
+def interrupt_run(request: Request, form: OperatorForm, name: str, change: Literal["pause", "stop"]) -> Response:
+    """Pause or stop a run."""
+    run_name = _visible_run(request, form.current, name).name
+    runs = form.context.actions.runs
+
+    def state(session: Session) -> State:
+        run = find_run(session, run_name, None)
+        return form_states.run_interruption(run.state, run.resume_disabled)
+
+    def act() -> Response:
+        interrupt = runs.pause if change == "pause" else runs.stop
+        interrupt(form.current.actor, run_name)
+        return redirect_with_message(f"/runs/{run_name}", f"The run was asked to {change}.")
+
+    return form.apply(act, state=state)
 
 
 def _cards(

@@ -6,7 +6,8 @@
 // - A form that changes something is frozen while it is in use, so that it sends the state that the user has read.
 // - An element that the fresh page lacks stays for as long as it contains input, or a frozen form.
 const morph = (() => {
-  const OWN = "#pulse, #tip";  // the scripts fill these
+  const OWN = "#pulse, #tip, #restored";  // the scripts fill the first two, and the server renders the last only once
+  const isRestored = document.getElementById("restored") !== null;  // the server has filled in a form after a sign-in
   const sent = new WeakSet();
   addEventListener("submit", (event) => sent.add(event.target));
 
@@ -20,7 +21,7 @@ const morph = (() => {
   };
   const isInUse = (form) => {
     const fold = form.closest("details.act");
-    return sent.has(form) || (fold ? fold.open : form.contains(document.activeElement));
+    return sent.has(form) || (fold ? fold.open : isRestored || form.contains(document.activeElement));
   };
   const editedFields = () => [...document.querySelectorAll("input, textarea, select")].filter(isEdited);
   const changesSomething = (form) => form?.getAttribute("method") === "post";
@@ -32,8 +33,8 @@ const morph = (() => {
     const parts = [node.nodeName, ...named(node, "id", "aria-label", "aria-labelledby", "action", "name", "rel")];
     if (node.matches("option, [type=checkbox], [type=radio]")) parts.push(node.value);
     else if (node.matches("tr, li")) parts.push(...named(node.querySelector("a"), "href"));
-    else if (node.matches("details")) parts.push(node.className, ...named(node.querySelector("form"), "action"));
-    else if (node.matches("div, p, section, form")) parts.push(node.classList[0]);
+    else if (node.matches("details.act")) parts.push(node.firstElementChild.textContent, ...named(node.querySelector("form"), "action"));
+    else if (node.matches("div, p, section, form, details")) parts.push(node.classList[0]);
     return parts.join("|");
   };
 
@@ -49,8 +50,8 @@ const morph = (() => {
 
   // What a form would do. Its idempotency key differs at each rendering.
   const meaningOf = (form) => {
-    const fields = [...form.querySelectorAll("input:not([data-unique])")];
-    return JSON.stringify([form.textContent, fields.map((field) => [field.name, field.defaultValue])]);
+    const parts = form.querySelectorAll("p, [type=hidden]:not([name=form_key], [name=csrf]), [type=checkbox]");
+    return JSON.stringify([...parts].map((part) => part.value ?? part.textContent));
   };
 
   const update = (node, fresh, kept) => {
@@ -73,19 +74,19 @@ const morph = (() => {
       unmatched.get(key).push(node);
     }
     const pairs = [...fresh.childNodes].map((wanted) => [unmatched.get(keyOf(wanted))?.shift(), wanted]);
-    const outdated = new Set();
+    const matched = new Set(pairs.map(([node]) => node));
     for (const node of [...unmatched.values()].flat()) {
+      if (node.matches?.(OWN)) continue;
       if (!kept.all.some((element) => node.contains(element))) {
         node.remove();
         continue;
       }
-      outdated.add(node);
       for (const element of [node, ...kept.forms.filter((form) => node.contains(form))]) element.dataset.outdated ??= kept.time;
     }
     // Elements are placed first, because one that moves loses its scroll position, and text can move around it.
     let place = parent.firstElementChild;
     for (const [node] of pairs.filter(([node]) => node?.nodeType === Node.ELEMENT_NODE)) {
-      while (outdated.has(place)) place = place.nextElementSibling;
+      while (place && !matched.has(place)) place = place.nextElementSibling;
       if (node === place) place = place.nextElementSibling;
       else parent.insertBefore(node, place);
     }
@@ -107,7 +108,7 @@ const morph = (() => {
   };
 
   return {
-    hasInput: () => editedFields().length > 0,
+    hasInput: () => isRestored || editedFields().length > 0,
     // Takes the new elements out of `fresh`, which was rendered at `time`.
     to: (fresh, time) => {
       const focused = document.activeElement;

@@ -22,7 +22,7 @@
   const confirmation = { element: null, title: document.title, shownAt: performance.now() };
   const address = new URL(location.href);
   if (address.searchParams.has("said")) {
-    confirmation.element = main.querySelector(".said");
+    confirmation.element = main.querySelector("#pulse + .said");
     address.searchParams.delete("said");
     history.replaceState(null, "", address);
   }

@@ -288,7 +288,7 @@ def test_a_run_waits_for_an_offline_site_without_a_slot(fleet):
     name = fleet.submit("lyon", "oslo")
     fleet.serve()
     fleet.tick(10)
-    assert fleet.queue() == [(0, name, "waits for enough sites since 12:01 until 12:05")]
+    assert fleet.queue() == [(0, name, "waits for enough sites since 12:01 until 12:05; lyon is offline")]
     fleet.sites["lyon"].online = True
     fleet.set_site("lyon", disconnected_s=None)
     fleet.serve()
