@@ -7,7 +7,7 @@
     const sign = document.createElement("span");
     sign.className = "working";
     sign.setAttribute("role", "status");
-    sign.textContent = form.dataset.working ?? "Working…";
+    sign.textContent = form.getAttribute("data-working") ?? "Working…";  // a field named dataset hides form.dataset
     if (event.submitter) event.submitter.parentElement.append(sign);
     else form.append(sign);
   });

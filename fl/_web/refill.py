@@ -114,7 +114,6 @@ def with_input(html: str, form: Form) -> str:
     target = next((candidate for candidate in page.forms if _is_same(candidate, form)), None)
     edits = [_Edit(page.content_start, page.content_start, _notice(form, has_form=target is not None))]
     if target is not None:
-        edits.append(target.element.with_attribute("data-restored", ""))
         edits += [details.with_attribute("open", "") for details in target.enclosing_details]
         edits += filter(None, (_fill(control, form) for control in target.controls))
     for edit in sorted(edits, reverse=True):

@@ -273,7 +273,7 @@ def _authenticate(request: Request, context: Context) -> CurrentUser:
         session = context.actions.users.find_session(cookie)
         if session is not None:
             current = of_person(session[0], via="web", address=address, csrf=session[1])
-            # Dashboard forms send the CSRF token as a field, and their routes call ``check_csrf`` themselves.
+            # Dashboard forms send the CSRF token as a field, which ``server.web.forms`` checks.
             if request.method not in SAFE_METHODS and request.url.path.startswith("/api/"):
                 check_csrf(request, current, request.headers.get(CSRF_HEADER, ""))
             return current

@@ -1,4 +1,4 @@
-"""Helpers for all dashboard routes: template rendering, authentication of forms, error pages and static files."""
+"""Helpers for all dashboard routes: template rendering, authentication of views, error pages and static files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from fl.console import human_seconds
 from fl.errors import FLError, InputError
 from fl.report import formatting
 from fl.report.render.page import environment as report_environment
-from server.api.auth import SAFE_METHODS, CurrentUser, address_of, check_csrf, current_user, signed_in
+from server.api.auth import SAFE_METHODS, CurrentUser, address_of, current_user, signed_in
 from server.api.context import context_of
 from server.api.errors import ForbiddenError, SignInError
 from server.settings.access import Role
@@ -80,20 +80,6 @@ def _own_address(request: Request) -> str:
     """Return a page's path and query, without the confirmation of an earlier change."""
     query = urllib.parse.urlencode([pair for pair in request.query_params.multi_items() if pair[0] != "said"])
     return urllib.parse.quote(request.scope["path"]) + (f"?{query}" if query else "")
-
-
-def authenticate_form(request: Request, csrf: str, *, role: Role = "viewer") -> CurrentUser:
-    """Authenticate a form submission and check its CSRF token.
-
-    Raises:
-        SignInError: If the user is not signed in.
-        ForbiddenError: If the CSRF token or the origin is invalid, or the user lacks the role.
-    """
-    current = current_user(request)
-    current.check("viewer" if not current.is_anonymous else "operator")
-    check_csrf(request, current, csrf)
-    current.check(role)
-    return current
 
 
 def redirect_with_message(path: str, message: str = "") -> RedirectResponse:

@@ -16,12 +16,13 @@ from edge.link import _upkeep
 from edge.runner import _unpacked_apps, app_state_store, site_state
 from edge.spool import _kept_replies, inbox, studies
 from edge.status import _work_directories
+from fl._web import drafts
 from fl.journal import run_log
 from fl.link import certificates, identity
 from fl.serving import _access_log, _credentials
 from fl.system import processes
 from fl.tasks.weights import _user_cache
-from server.actions import device_logins, users
+from server.actions import device_logins, idempotency, sign_in_links, users
 from server.api import limits
 from server.backup import writing
 from server.control_plane import process
@@ -88,6 +89,9 @@ FIGURES = {
         f"{device_logins.MAX_REQUESTS:,} login requests",
     ],
     "Dashboard session": [f"{AccessConfig().session_hours:g} hours"],
+    "Sign-in link of `fl up`": [minutes(sign_in_links.EXPIRES_IN_S)],
+    "Answer to a dashboard form": [f"{idempotency.ANSWER_DAYS} days"],
+    "Input of a form whose session had ended": [hours(drafts.LIFETIME_S), f"{drafts.MAX_DRAFTS} drafts"],
     "Join token": [f"{ENROLMENT.token_hours:g} hours"],
     "Recording of a Flower app": [f"{AppsConfig().replay_limit_gib:g} GiB"],
     "Released ONNX files": [f"last {rollouts.KEPT_RELEASES}", hours(rollouts.KEEP_UNUSED_S)],

@@ -328,7 +328,8 @@ ROUTES = {
     "POST /runs/new": [Rule("operator", body={"file": DIGITS, "project": "<project>"})],
     "GET /compare": [READ, Rule("viewer", f"run={OWN['run']}-queued&run=<run>")],
     **{f"GET /runs/{{name}}{part}": [READ] for part in ("", "/usage", "/log", "/result.csv", "/result.json")},
-    "POST /runs/{name}/{change}": [Rule("operator", values={"change": it}) for it in ("pause", "resume", "stop")],
+    "POST /runs/{name}/{change}": [Rule("operator", values={"change": it}) for it in ("pause", "stop")],
+    "POST /runs/{name}/resume": [CHANGE],
     "GET /pipelines": [READ],
     **{
         f"GET /pipelines/{{project}}/{{name}}{part}": [

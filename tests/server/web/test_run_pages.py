@@ -171,12 +171,12 @@ def test_the_form_applies_only_its_own_changes_and_keeps_invalid_input(control_p
     browser = sign_in(control_plane, "tina")
     client.tag_run("13", ["old"])
     client.set_run_note("13", "one\ntwo")
-    form = open_form(browser, "/runs/13/tags", "/runs/13/tags").filled(note="one\r\ntwo")
+    form = open_form(browser, "/runs/13/tags", "/runs/digits-13/tags").filled(note="one\r\ntwo")
     client.tag_run("13", ["keep"])
     client.set_run_note("13", "<b>by another user</b>")
     stale = form.filled(note="my draft").send(browser).text
     assert (differences(stale), "my draft" in stale) == ({"Note": ("one\ntwo", "<b>by another user</b>")}, True)
-    refused = open_form(browser, "/runs/13/tags", "/runs/13/tags").filled(tags="<b>", note="my draft").send(browser)
+    refused = open_form(browser, "/runs/13/tags", "/runs/digits-13/tags").filled(tags="<b>", note="my draft").send(browser)
     assert (refused.status_code, "my draft" in refused.text) == (422, True)
     assert form.filled(tags="New, lr=0.1").send(browser).status_code == 303
     assert "keep lr=0.1 new <b>by another user</b>" in Page(browser.get("/runs?tag=new").text).text
