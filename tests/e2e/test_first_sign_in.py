@@ -43,7 +43,7 @@ def _read(terminal, chunks):
 
 
 def text_at(chromium, link):
-    with chromium.new_context() as context:
+    with chromium.new_context(ignore_https_errors=True) as context:  # as the user accepts the warning
         page = context.new_page()
         page.goto(link)
         return page.locator("body").inner_text()
@@ -53,6 +53,7 @@ def test_the_link_in_the_terminal_works_once_and_is_in_no_file(tmp_path, chromiu
     home = tmp_path / "federation"
     with up_in_terminal(home) as output:
         link, code = re.search(r"open the dashboard: (\S+code=([\w-]+))", output).groups()
+        assert "accept the browser's warning" in output
         assert "local-admin, admin" in text_at(chromium, link)
         refusal = text_at(chromium, link)
         assert ("this link was used already" in refusal, "fl server dashboard" in refusal) == (True, True)

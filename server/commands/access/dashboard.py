@@ -15,6 +15,7 @@ from server.commands.centre.server import HomeOption
 from server.home import Home, choose
 
 COMMAND = "fl server dashboard"
+CERTIFICATE_NOTE = "accept the browser's warning about the certificate, which this federation has issued itself"
 
 
 def dashboard(home: HomeOption = None, as_json: AsJson = False) -> None:
@@ -27,6 +28,7 @@ def dashboard(home: HomeOption = None, as_json: AsJson = False) -> None:
         console.print_json({"link": link})
     else:
         typer.echo(link)
+        console.say(CERTIFICATE_NOTE)
 
 
 def announce(centre: Home) -> None:
@@ -43,6 +45,7 @@ def announce(centre: Home) -> None:
         console.warn(f"no link to the dashboard: {err.message_with_hint}")
         return
     console.say(f"open the dashboard: {link}")
+    console.say(CERTIFICATE_NOTE)
     console.say(f"that link signs you in once; for a new one, run: {command}")
 
 
