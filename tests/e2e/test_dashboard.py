@@ -120,7 +120,7 @@ def start(page: Page, name: str, rounds: int) -> str:
     page.goto("/runs/new")
     page.get_by_label("Run file, TOML").fill(FILE.format(name=name, rounds=rounds))
     page.get_by_role("button", name="Check and start").click()
-    page.wait_for_url(f"**/runs/*{name}*said=*")
+    page.wait_for_url(f"**/runs/*{name}*")
     return page.url.split("?")[0].rsplit("/", 1)[1]
 
 
@@ -317,5 +317,8 @@ def test_a_store_outage_is_shown_until_it_ends(page, postgres, runs):
 def test_a_control_plane_crash_is_shown_until_it_restarts(page, centre):
     page.goto("/runs")
     assert centre.kill_part("server.control_plane")
-    page.get_by_text(re.compile("reconnecting|Retrying")).wait_for(timeout=20 * SECONDS)
+    page.get_by_text(re.compile(r"Not updated since .* UTC")).wait_for(timeout=20 * SECONDS)
     page.locator("#pulse").wait_for(state="hidden", timeout=60 * SECONDS)
+    with centre.client() as client:
+        name = client.start_run(config=tomllib.loads(FILE.format(name="after-the-crash", rounds=1)))
+    page.get_by_role("link", name=name).first.wait_for(timeout=60 * SECONDS)

@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from fl.errors import ConfigError, JournalError
+from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state
 from fl.report import advice, formatting
@@ -19,6 +20,7 @@ from fl.report.prices import read_prices
 from fl.report.render.page import render
 from fl.report.render.view import tiles
 from fl.system.digests import file_digest
+from fl.workflows.training import Engine
 from tests.support.journals import EVENTS, cut, failing, journal, killed_in_round_two, resume
 from tests.support.rounds.simulator import SimulatedSite, SimulatedTime, SiteSimulator, federation, run_config
 
@@ -346,15 +348,12 @@ def test_a_stopped_run_is_a_note_with_the_command_to_continue(tmp_path: Path) ->
 
 
 def test_a_model_that_became_worse_is_noted(tmp_path: Path) -> None:
-    facts = gather(journal(tmp_path / "run"))
-    losses = (2.0, 0.5, 0.9)
-    rounds = tuple(
-        dataclasses.replace(
-            entry, measured={"centre": dataclasses.replace(entry.measured["training"], metrics={"loss": loss})}
-        )
-        for entry, loss in zip(facts.rounds, losses, strict=True)
-    )
-    (concern,) = advice.concerns(dataclasses.replace(facts, rounds=rounds))
+    losses = iter((2.0, 0.5, 0.9))
+    port, config = SiteSimulator(federation()), run_config(evaluation={"sites_every": 0, "centre_every": 1})
+    with Journal.create(tmp_path / "run", config.to_dict(), clock=port.time.clock) as opened:
+        aggregator = create_aggregator(config.strategy)
+        Engine(opened, config, port, aggregator, evaluate_centre=lambda _: (100, {"loss": next(losses)})).run()
+    (concern,) = advice.concerns(gather(tmp_path / "run"))
     assert concern.what == "The loss was lowest in round 2"
     assert "it was 0.5 then and is 0.9 after round 3" in concern.why
 
