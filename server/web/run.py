@@ -156,7 +156,7 @@ def _timeline_variables(page: _PageRequest, shown: Timeline, *, is_current: bool
         "timeline": shown,
         "activity": activity,
         "attempts": [_timeline.attempt_lane(shown, attempt, has_stages=has_stages) for attempt in attempts],
-        "lanes": lanes(shown, page.now_s, activity=activity),
+        "lanes": lanes(shown, shown.to_s, activity=activity),
     }
 
 

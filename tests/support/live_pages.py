@@ -21,11 +21,10 @@ def snapshot(page):
 
 
 def check_equals_reloaded(page, timeout_s=60):
-    """Wait until a page equals a second tab that has just loaded its address. Only the first tab is live."""
+    """Wait until a page equals a second tab that has just loaded its address."""
     deadline = time.monotonic() + timeout_s
     while True:
         other = page.context.new_page()
-        other.route("**/api/v1/events*", lambda route: None)
         other.goto(page.url)
         if other.locator("[data-from]").count():
             other.locator("[data-from] .tiles").wait_for()

@@ -15,6 +15,7 @@ from fl.errors import InputError
 from fl.protocol.approval import is_pending
 from fl.report.facts._outcomes import unanswered_outcome
 from fl.system.text import counted
+from server.scheduler.states import FINISHED
 from server.store.tables import Metric, Round, RoundReply
 from server.views._rows import from_row
 from server.views.page import Page, Visible, check_limit, find_run, number_of
@@ -165,7 +166,10 @@ def timeline(
         InputError: If the range is empty.
         NotFoundError: If there is no such run, or it is not visible.
     """
-    run = find_run(session, name, visible).number
+    stored = find_run(session, name, visible)
+    run = stored.number
+    if stored.state in FINISHED or stored.state == "paused":  # its open requests are no longer waited for
+        now_s = stored.changed_s
     newest = session.scalar(select(func.max(Round.number)).where(Round.run == run)) or 0
     last = newest if last is None else min(last, newest)
     first = max(1, last - 9) if first is None else max(1, first)

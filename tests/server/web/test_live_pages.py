@@ -182,11 +182,13 @@ def test_a_table_stays_sorted(page, centre):
 def test_a_hanging_request_is_shown_and_then_repeated(page, centre):
     open_live(page, "/runs")
     updated = when(centre.now_s, seconds=True)
-    page.route("**/runs", lambda route: None)
+    hanging = []
+    page.route("**/runs", lambda route: hanging.append(route))
     centre.now_s += 60
     centre.add_run("newer")
     page.get_by_text(f"Not updated since {updated}. The control plane does not respond.").wait_for()
-    page.route("**/runs", lambda route: route.continue_())
+    page.unroute("**/runs")
+    assert hanging
     page.get_by_role("link", name="newer").wait_for()
     page.locator("#pulse").wait_for(state="hidden")
 

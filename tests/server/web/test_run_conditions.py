@@ -141,6 +141,15 @@ def test_a_request_that_is_newer_than_the_page_takes_no_negative_time(centre):
     assert ", 0 ms in all" in centre.page("r")
 
 
+def test_the_timeline_of_a_stopped_run_ends_with_the_run(centre):
+    with centre.store.write() as session:
+        session.add(control_planes.a_run("r", state="stopped", changed_s=centre.at_s - 20))
+        session.flush()
+        session.add(control_planes.a_round(1, 1, state="open", committed_s=None))
+        session.add(control_planes.a_reply(1, 1, "oslo", outcome="asked", at_s=centre.at_s - 50, waited_s=None))
+    assert "training: no answer after 30" in centre.page("r")
+
+
 def test_a_run_names_the_site_that_its_final_steps_lack_before_it_is_suspended(centre):
     name = lose_oslo(centre, "evaluate", 2)
     with centre.store.write() as session:
