@@ -30,7 +30,7 @@ from server.store import token_origins
 from server.views import projects as views
 from server.views.model.models import TokenRow, UserRow, token_rows, users
 from server.views.page import NotFoundError
-from server.views.site.invitations import invitations
+from server.views.site.invitations import invitations, unused_token_ids
 from server.web import form_states
 from server.web.forms import AdminForm, SiteOperatorForm, UserForm
 from server.web.page import authenticate_view, number, redirect_with_message, render
@@ -323,7 +323,9 @@ def change_invitation(
     site = site.strip()
 
     def state(session: Session) -> State:
-        return form_states.join_tokens(session, [site])[site] if change in ("replace", "withdraw") else {}
+        if change in ("invite", "reinvite"):
+            return {}
+        return form_states.invitation(unused_token_ids(session, [site]).get(site))
 
     def act() -> Response:
         if change == "withdraw":
@@ -347,8 +349,8 @@ def _invitations_page(request: Request, current: CurrentUser, after: str, **fact
     context = context_of(request)
     with context.store.read() as session:
         found = invitations(session, time.time(), after=after)
-        token_states = form_states.join_tokens(session, [row.site for row in found.items])
-    facts = {"error": None, "form": {"site": "", "hours": ""}, "token_states": token_states} | facts
+        token_ids = unused_token_ids(session, [row.site for row in found.items])
+    facts = {"error": None, "form": {"site": "", "hours": ""}, "token_ids": token_ids} | facts
     default_hours = context.actions.registrar.enrolment.token_hours
     return render(request, "admin_invitations.html", current, invitations=found, default_hours=default_hours, **facts)
 

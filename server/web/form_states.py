@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-
-from sqlalchemy import select
-from sqlalchemy.orm import Session
+from collections.abc import Iterable
 
 from fl._web.forms import State
 from fl._web.layout import when
-from server.store.tables import Site, Token
 from server.views.model.models import AliasRow, TokenRow, UserRow
 from server.views.model.releases import ReleaseRow
 from server.views.pipelines import ExecutionRow, PipelineRow
@@ -57,12 +53,9 @@ def admission(site: SiteDetail) -> State:
     return {"State": site.row.state, "Reason": site.reason, "Waiting for approval": _yes_or_no(site.is_waiting)}
 
 
-def join_tokens(session: Session, sites: Collection[str]) -> dict[str, State]:
-    """The unused join token of each site."""
-    is_unused = Token.withdrawn_s.is_(None) & Token.used_s.is_(None)
-    query = select(Site.id, Token.id).join(Token, Token.site == Site.number).where(is_unused, Site.id.in_(sites))
-    token_ids: dict[str, str] = dict(session.execute(query).all())
-    return {site: {"ID of the unused join token": token_ids.get(site)} for site in sites}
+def invitation(token_id: str | None) -> State:
+    """The join token that is replaced or withdrawn."""
+    return {"ID of the unused join token": token_id}
 
 
 def account(user: UserRow) -> State:

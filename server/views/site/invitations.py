@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 from typing import Literal
 
 from sqlalchemy import select
@@ -48,3 +49,10 @@ def invitations(session: Session, now_s: float, *, limit: int = 200, after: str 
         for site, issued_s, expires_s, request in found[:limit]
     )
     return Page(rows, rows[-1].site if len(found) > limit else None)
+
+
+def unused_token_ids(session: Session, sites: Collection[str]) -> dict[str, str]:
+    """Return the ID of each of these sites' unused join token, if it has one."""
+    is_unused = Token.withdrawn_s.is_(None) & Token.used_s.is_(None)
+    query = select(Site.id, Token.id).join(Token, Token.site == Site.number).where(is_unused, Site.id.in_(sites))
+    return dict(session.execute(query).all())
