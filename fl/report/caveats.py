@@ -16,7 +16,7 @@ from fl.report.formatting import PLACES, labelled, metric, names, plural
 
 if TYPE_CHECKING:
     from fl.journal.state import RunState
-    from fl.report.summary import BestRound
+    from fl.report.best_round import BestRound
 
 DEGRADATION_THRESHOLD = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""

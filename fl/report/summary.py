@@ -22,6 +22,7 @@ from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
 from fl.report import formatting, state_resets
 from fl.report._round_time import RoundTime, round_time
+from fl.report.best_round import BestRound
 from fl.report.caveats import caveats
 from fl.report.concern import Concern
 from fl.report.final_steps import FinalSteps, final_steps
@@ -29,8 +30,6 @@ from fl.report.personalisation import Personalisation, personalisation
 
 if TYPE_CHECKING:
     from fl.journal.state import RunState
-
-KEEP_BEST = "set journal.keep_best = true to keep it"
 
 MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
@@ -45,39 +44,6 @@ _OPTIONAL_KEYS = (
     "caveats",
     "final_steps",
 )
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class BestRound:
-    """The round with the best evaluation so far."""
-
-    round: int
-    metric: str
-    value: float
-    where: str
-    """Where it was evaluated: ``sites`` or ``centre``."""
-    kept: bool
-    """Whether its model is still on disk."""
-    model: str
-    """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
-    caveat: str | None = None
-    """Set if the rounds that were compared were evaluated at different sites."""
-
-    @property
-    def how_to_keep(self) -> str:
-        """The advice for a model that was not kept."""
-        return KEEP_BEST if self.model else "only a Flower app's final model is stored"
-
-    @property
-    def _selection_note(self) -> str:
-        """Says that the value comes from the data that selected the round."""
-        data = "the sites' evaluation sets" if self.where == "sites" else "the centre's data"
-        best = f"Round {self.round} has the best {self.metric} on {data}."
-        return f"{best} That data selected it, so its value is optimistic."
-
-    def __str__(self) -> str:
-        caveat = f" ({self.caveat})" if self.caveat else ""
-        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{caveat}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

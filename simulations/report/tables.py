@@ -10,7 +10,7 @@ from functools import partial
 from fl import console
 from fl.console import Table
 from fl.report import formatting
-from fl.report.summary import BestRound
+from fl.report.best_round import BestRound
 from fl.runfile._effects import NO_EFFECT
 from simulations.outcome import PERSONALISED
 from simulations.report import _folds, phrases

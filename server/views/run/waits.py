@@ -194,7 +194,7 @@ def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
     """Return the wait of a run that lacks a site after its last round, and has not been suspended yet."""
     steps = final_steps_of(run)
     absent = absent_sites(session, now_s, steps.sites if steps else ())
-    offline = {site: reason for site, reason in absent.items() if reason == _room.OFFLINE}
+    offline = {site: reason for site, reason in absent.items() if not has_cause(reason, Cause.REVOKED)}
     if not offline or any(one.state is not State.SILENT for one in _requests.of_run(session, now_s, run).values()):
         return None
     query = select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(sorted(offline)[:MAX_SITES_IN_QUERY]))

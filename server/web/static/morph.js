@@ -20,8 +20,8 @@ const morph = (() => {
     return field.value !== field.defaultValue;
   };
   const isInUse = (form) => {
-    const fold = form.closest("details.act");
-    return sent.has(form) || (fold ? fold.open : isRestored || form.contains(document.activeElement));
+    const details = form.closest("details.act");
+    return sent.has(form) || (details ? details.open : isRestored || form.contains(document.activeElement));
   };
   const editedFields = () => [...document.querySelectorAll("input, textarea, select")].filter(isEdited);
   const changesSomething = (form) => form?.getAttribute("method") === "post";
