@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session as Session  # for the annotations of pages, which pass it to views
 
 from fl.errors import ConfigError, StorageError
 from fl.system import _liveness

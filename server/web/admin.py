@@ -13,7 +13,6 @@ from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from fl.errors import InputError
@@ -27,6 +26,7 @@ from server.api.context import context_of
 from server.settings.access import ROLES
 from server.settings.projects import ALL_PROJECTS
 from server.store import token_origins
+from server.store.database import Session
 from server.views import projects as views
 from server.views.model.models import TokenRow, UserRow, token_rows, users
 from server.views.page import NotFoundError

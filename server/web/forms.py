@@ -21,7 +21,6 @@ from typing import Annotated
 
 from fastapi import Depends, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.answers import Answer
 from fl._web.forms import Form, State
@@ -29,6 +28,7 @@ from server.actions.idempotency import Idempotency
 from server.api.auth import CurrentUser, check_csrf, current_user
 from server.api.context import Context, context_of
 from server.settings.access import Role
+from server.store.database import Session
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ from typing import Annotated
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from fl.errors import FLError
@@ -17,6 +16,7 @@ from fl.report.render.view import sorted_metrics
 from server.api.context import context_of
 from server.api.routes.models import check_alias
 from server.store import audit
+from server.store.database import Session
 from server.views.model import model_card, releases
 from server.views.model import models as views
 from server.views.model.serving_status import PHASES, name_of

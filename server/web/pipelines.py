@@ -6,12 +6,12 @@ from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from fl.report import formatting
 from server.api.context import context_of
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig
+from server.store.database import Session
 from server.store.pipelines import EXECUTOR, HISTORY_LIMIT, UNFINISHED
 from server.views import pipelines as views
 from server.web import form_states, pipeline_status

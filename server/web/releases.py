@@ -9,10 +9,10 @@ from typing import Annotated, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from server.api.context import context_of
+from server.store.database import Session
 from server.store.releases import CANARY_PHASE, ENDED
 from server.views.health import SEVERITY_ORDER
 from server.views.model import releases, serving_status

@@ -10,7 +10,6 @@ from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from fl.aggregation.private import describe_guarantee
@@ -30,6 +29,7 @@ from server.api.context import Context, context_of
 from server.api.routes import _run_files
 from server.api.routes.runs import _visible_run
 from server.scheduler._timing import Timing
+from server.store.database import Session
 from server.store.tables import Run
 from server.views._requests import SiteActivity, newest_round, queued_s
 from server.views.page import MAX_PAGE_SIZE, Visible, find_run

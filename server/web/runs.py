@@ -10,7 +10,6 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
-from sqlalchemy.orm import Session
 
 from fl._web.forms import State
 from fl.config import unknown
@@ -27,6 +26,7 @@ from server.api.auth import CurrentUser
 from server.api.context import context_of
 from server.api.errors import status_of
 from server.api.routes.sites import labels_from
+from server.store.database import Session
 from server.views import projects as project_views
 from server.views.page import find_run
 from server.views.run import queue as queues
