@@ -40,7 +40,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Operate the centre": ("init", "up", "api", "status", "show", "notify"),
         "Back up and restore": ("backup", "restore", "revocations", "confirm"),
         "Work from another computer": ("login", "whoami", "logout"),
-        "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
+        "Control access": ("site", "user", "dashboard", "roster", "audit", "rotate-ca"),
     },
     "site": {
         "Operate the site": (
