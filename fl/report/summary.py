@@ -22,49 +22,28 @@ from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
 from fl.report import formatting, state_resets
 from fl.report._round_time import RoundTime, round_time
+from fl.report.best_round import BestRound
+from fl.report.caveats import caveats
+from fl.report.concern import Concern
+from fl.report.final_steps import FinalSteps, final_steps
 from fl.report.personalisation import Personalisation, personalisation
 
 if TYPE_CHECKING:
     from fl.journal.state import RunState
 
-KEEP_BEST = "set journal.keep_best = true to keep it"
-
 MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
-_OPTIONAL_KEYS = ("lacking", "evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee")
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class BestRound:
-    """The round with the best evaluation so far."""
-
-    round: int
-    metric: str
-    value: float
-    where: str
-    """Where it was evaluated: ``sites`` or ``centre``."""
-    kept: bool
-    """Whether its model is still on disk."""
-    model: str
-    """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
-    caveat: str | None = None
-    """Set if the rounds that were compared were evaluated at different sites."""
-
-    @property
-    def how_to_keep(self) -> str:
-        """The advice for a model that was not kept."""
-        return KEEP_BEST if self.model else "only a Flower app's final model is stored"
-
-    @property
-    def _selection_note(self) -> str:
-        """Says that the value comes from the data that selected the round."""
-        data = "the sites' evaluation sets" if self.where == "sites" else "the centre's data"
-        best = f"Round {self.round} has the best {self.metric} on {data}."
-        return f"{best} That data selected it, so its value is optimistic."
-
-    def __str__(self) -> str:
-        caveat = f" ({self.caveat})" if self.caveat else ""
-        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{caveat}"
+_OPTIONAL_KEYS = (
+    "lacking",
+    "evidence",
+    "methods",
+    "selection_note",
+    "early_stop",
+    "baseline_progress",
+    "guarantee",
+    "caveats",
+    "final_steps",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -129,6 +108,10 @@ class RunSummary:
     """How far the sites have trained their local baselines, until that step has finished."""
     guarantee: Guarantee | None = None
     """The last model's differential privacy, if it has ancestors, so that the run's own ε does not hold for it."""
+    caveats: tuple[Concern, ...] = ()
+    """What qualifies its metrics; see ``fl.report.caveats``."""
+    final_steps: FinalSteps | None = None
+    """Set from the last round until the run has completed, if the remaining steps wait for sites."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -304,6 +287,8 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
         round_time=round_time(state, config),
         guarantee=ancestry.inherited_guarantee(state, config),
+        caveats=tuple(caveats(state, config, best, missing)),
+        final_steps=final_steps(state, config),
         **_about_evidence(state, config),
     )
 

@@ -15,6 +15,7 @@ from fl.errors import InputError
 from fl.protocol.approval import is_pending
 from fl.report.facts._outcomes import unanswered_outcome
 from fl.system.text import counted
+from server.scheduler.states import FINISHED
 from server.store.tables import Metric, Round, RoundReply
 from server.views._rows import from_row
 from server.views.page import Page, Visible, check_limit, find_run, number_of
@@ -165,7 +166,10 @@ def timeline(
         InputError: If the range is empty.
         NotFoundError: If there is no such run, or it is not visible.
     """
-    run = find_run(session, name, visible).number
+    stored = find_run(session, name, visible)
+    run = stored.number
+    if stored.state in FINISHED or stored.state == "paused":  # its open requests are no longer waited for
+        now_s = stored.changed_s
     newest = session.scalar(select(func.max(Round.number)).where(Round.run == run)) or 0
     last = newest if last is None else min(last, newest)
     first = max(1, last - 9) if first is None else max(1, first)
@@ -179,7 +183,7 @@ def timeline(
     ).all()
     by_site: dict[str, list[Span]] = defaultdict(list)
     for reply in found:
-        by_site[reply.site].append(_span(reply))
+        by_site[reply.site].append(_span(reply, now_s))
     begins = [span.from_s for spans in by_site.values() for span in spans]
     ends = [span.to_s or now_s for spans in by_site.values() for span in spans]
     return Timeline(
@@ -259,12 +263,13 @@ def _words(row: Round, outcomes: Mapping[str, int]) -> str:
             return f"{row.survivors} of {counted(row.cohort, 'site')}"
 
 
-def _span(reply: RoundReply) -> Span:
+def _span(reply: RoundReply, now_s: float) -> Span:
     is_open = reply.outcome == "asked"
+    asked_s = min(reply.at_s, now_s)  # the request may have been stored since ``now_s``
     return from_row(
         Span,
         reply,
-        from_s=reply.at_s if is_open else reply.at_s - (reply.waited_s or 0.0),
+        from_s=asked_s if is_open else reply.at_s - (reply.waited_s or 0.0),
         to_s=None if is_open else reply.at_s,
         report=json.loads(reply.report) if reply.report else {},
     )
