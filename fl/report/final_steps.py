@@ -27,13 +27,12 @@ def final_steps(state: RunState, config: Mapping[str, Any]) -> FinalSteps | None
         return None
     evaluation = config.get("evaluation", {})
     is_requested = evaluation.get("intervals") or config.get("baseline") is not None or config.get("personalisation")
-    is_binding = bool(is_requested or (state.initialised and state.initialised.local_tensors))
+    has_further_steps = is_requested or (state.initialised and state.initialised.local_tensors)
+    if not has_further_steps and not evaluation.get("sites_every"):
+        return None
     is_sampled = repr(evaluation.get("cohort", 1.0)) != "1.0"  # the integer 1 is a count
+    is_binding = bool(has_further_steps or not is_sampled)
     closed = state.rounds[state.committed_rounds].closed
-    sites: Collection[str] = ()
-    if is_binding:
-        sites = state.trained
-    elif closed and evaluation.get("sites_every") and not is_sampled:
-        sites = closed.survivors
+    sites: Collection[str] = state.trained if is_binding or closed is None else closed.survivors
     awaited = sorted(set(sites) - state.continued_without)
     return FinalSteps(sites=tuple(awaited), is_binding=is_binding) if awaited else None

@@ -115,7 +115,7 @@ def _run_on_run(store: Store, home: Home, due: Backfill, journal: Path, ingested
 
 
 def _rebuild_summary(run: Run, journal: Path, state: RunState | None) -> None:
-    """Add the sites that were missing, and why, so that the run's condition is correct."""
+    """Add the missing sites and the caveats, so that the run's condition is correct."""
     if state is not None:
         run.summary = json.dumps(json.loads(run.summary or "{}") | summarise(state, run.run_file, journal).as_dict())
 

@@ -18,6 +18,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state, read
+from fl.protocol.operations import QUESTION
 from fl.protocol.port import Phase, Request
 from fl.runfile import RunConfig
 from fl.secagg.identity import Identity
@@ -157,7 +158,7 @@ def test_no_individual_result_is_on_the_servers_disk_or_in_a_message(tmp_path: P
     counted = [record.event for record in lines if hasattr(record.event, "num_examples")]
     assert {event.num_examples for event in counted} == {10 + 20 + 30 + 40}
     replies = [reply for reply in sites.replies_seen if reply.request.phase == "secagg"]
-    replies = [reply for reply in replies if reply.request.round <= 3]  # these sites refuse the last evaluation
+    replies = [reply for reply in replies if QUESTION not in reply.request.options]  # the sites refuse that query
     assert len(replies) == 3 * 4 * len(STAGES)
     for reply in replies:
         assert (reply.num_examples, reply.metrics, reply.arrays, reply.report) == (0, {}, None, {})

@@ -1,4 +1,4 @@
-"""Adds the answers and drafts of the dashboard's forms, and its sign-in links."""
+"""Adds the answers and drafts of the dashboard's forms, and its sign-in links. Lists the runs whose summaries lack caveats."""
 
 import sqlalchemy as sa
 from alembic import op
@@ -9,6 +9,12 @@ branch_labels = None
 depends_on = None
 
 _SEALED_TABLES = ("kept_answers", "form_drafts")
+_DUE = """
+    INSERT INTO backfills (step, run, awaits_journal)
+    SELECT 'summary', number, false FROM runs
+    WHERE lines > 0
+    AND number NOT IN (SELECT run FROM backfills WHERE step = 'summary')
+"""
 
 
 def upgrade() -> None:
@@ -30,6 +36,7 @@ def upgrade() -> None:
         sa.ForeignKeyConstraint(["user"], ["users.number"], name=op.f("fk_sign_in_links_user")),
         sa.PrimaryKeyConstraint("sha256", name=op.f("pk_sign_in_links")),
     )
+    op.execute(sa.text(_DUE))
 
 
 def downgrade() -> None:
