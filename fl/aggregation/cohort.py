@@ -39,8 +39,7 @@ class Plan:
 
 def min_sites_online(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
     """Return how many sites must be online to open a round: ``min_online``, and enough for the quorum."""
-    target_size = share_or_count(config.cohort, max(online, config.min_online))
-    return max(minimum, config.min_online, share_or_count(config.quorum, target_size))
+    return max(minimum, config._min_sites(online))
 
 
 def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, seed: int, minimum: int = 1) -> Plan:

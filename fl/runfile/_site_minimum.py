@@ -1,4 +1,4 @@
-"""Refuses a new secure run that has too few sites. A stored run with such settings still loads."""
+"""Refuses a new run that has too few sites ever to start. A stored run with such settings still loads."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from fl.config.unmasked import UNMASKED_HINT, UNMASKED_MODEL_HINT
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
+from fl.system.text import counted
 
 
 def check(config: RunConfig, sites: int, fix: str) -> None:
@@ -21,6 +22,22 @@ def check(config: RunConfig, sites: int, fix: str) -> None:
 
 
 def check_listed(config: RunConfig) -> None:
-    """``check`` the sites of ``round.sites``, in which the centre also stores those with a run's labels and dataset."""
-    if config.round.sites:
-        check(config, len(set(config.round.sites)), "select more sites with round.sites, the labels or the dataset")
+    """Raise a ``ConfigError`` if ``round.sites`` has too few sites for masked sums, or for ``[round]``.
+
+    The centre also stores the sites with a run's labels and dataset there, and no other site can join later.
+    """
+    num_listed = len(set(config.round.sites))
+    if not num_listed:
+        return
+    fix = "select more sites with round.sites, the labels or the dataset"
+    check(config, num_listed, fix)
+    waits_as_a_round = config.kind.has_rounds or bool(config.measure and config.measure.wait_for_sites)
+    needed = config.round._min_sites(num_listed)
+    if waits_as_a_round and needed > num_listed:
+        key = "round.min_online" if config.round.min_online > num_listed else "round.quorum"
+        raise ConfigError(
+            f"the run could never start: {key} needs {counted(needed, 'site')}, but only {num_listed} can take part",
+            hint=f"{fix}; or lower {key}",
+            code="too_few_sites",
+            key=key,
+        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Any, Literal, TypeAlias
 
-from fl.config import check_range, check_site_name, names, unknown
+from fl.config import check_range, check_site_name, names, share_or_count, unknown
 from fl.config._bounds import (
     NonNegative,
     NonNegativeInt,
@@ -164,6 +164,11 @@ class RoundConfig:
         check_range("round.deadline_max_s", self.deadline_max_s, at_least=self.deadline_min_s)
         for site in self.sites:
             check_site_name(site)
+
+    def _min_sites(self, online: int) -> int:
+        """Return how many sites a round needs while this many are online: ``min_online``, and enough for the quorum."""
+        target_size = share_or_count(self.cohort, max(online, self.min_online))
+        return max(self.min_online, share_or_count(self.quorum, target_size))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -160,6 +160,22 @@ def test_two_sites_are_refused_for_a_masked_run(control_plane, federation, writt
     assert federation.submit(tables).status == "queued"
 
 
+@pytest.mark.parametrize(
+    ("rounds", "key"),
+    [
+        ({"sites": ["north"]}, "round.min_online"),
+        ({"sites": ["north", "north"]}, "round.min_online"),
+        ({"sites": ["north", "south"], "quorum": 3}, "round.quorum"),
+    ],
+)
+def test_a_run_that_could_never_start_is_refused_before_an_owner_sees_it(federation, rounds, key):
+    tables = {"task": {"name": "digits"}, "secagg": False, "round": rounds}
+    with raises_error(ConfigError, "too_few_sites", key=key):
+        federation.submit(tables)
+    assert fl.RunConfig.from_dict(tables).round.sites  # a stored run still loads
+    assert federation.submit(tables | {"round": rounds | {"min_online": 1, "quorum": 1}}).status == "queued"
+
+
 def test_every_way_to_submit_masks_a_file_as_an_empty_table_does(control_plane, federation, tmp_path):
     enrol_third_site(control_plane)
     text = '[task]\nname = "digits"\n[run]\nseed = 1\n'
