@@ -375,6 +375,10 @@ class Waiter(abc.ABC):
         ready = len(survey.ready)
         reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(survey.excluded.items())[:1])
         reasons += self._explain_minimum(ready)
+        for site, absence in sorted(self.journal.state.training.absent.items()):
+            if absence.code == "refused" and site not in survey.excluded:
+                reasons += f"; {site}: {absence.reason}"
+                break
         if failure.obstacle is Obstacle.APPROVAL:
             reasons += f"; no approval by {', '.join(survey.pending)}"
             message = f"{purpose}: {ready} of {needed} needed sites are available{reasons}"

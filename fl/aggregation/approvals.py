@@ -20,7 +20,7 @@ from fl.journal.event_log import Journal
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import DECIDED, is_pending, probe_interval_s
 from fl.protocol.operations import Ping
-from fl.protocol.port import Reply, Request, Sites
+from fl.protocol.port import Failure, Reply, Request, Sites
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +108,17 @@ class Approvals:
                 self._discovered.discard(site)
         elif not (failure and failure.code.endswith("_lost")):
             self.decided(site)
+            if failure and failure.code == "refused":
+                self._journal_rejection(site, failure)
+
+    def _journal_rejection(self, site: str, failure: Failure) -> None:
+        """Keep the owner's reason, because the run may never send the site another request."""
+        log.warning("%s refuses the run: %s", site, failure.reason)
+        self._journal.append(
+            events.ReplyFailed(
+                round=0, attempt=0, phase="other", site=site, code=failure.code, reason=failure.reason, waited_s=0.0
+            )
+        )
 
     def refused(self, reply: Reply, reason: str) -> None:
         """Journal that a site is pending, unless the reply only repeats that."""

@@ -87,10 +87,13 @@ def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping
         probes = [Message(RecordDict(), node, PROBE_MESSAGE_TYPE) for node in names]
         for reply in grid.send_and_receive(probes, timeout=FIRST_REPLY_TIMEOUT_S) if probes else ():
             site = names.get(reply.metadata.src_node_id, "")
-            if site and reply.has_error() and is_pending(reply.error.reason or ""):
-                refusals[site] = one_line(reply.error.reason or "")
-            else:
-                refusals.pop(site, None)
+            reason = one_line(reply.error.reason or "") if site and reply.has_error() else ""
+            if is_pending(reason):
+                refusals[site] = reason
+                continue
+            refusals.pop(site, None)
+            if reason:  # the app may never ask this site, or may ignore its errors
+                console.say(f"{site} does not take part: {reason}")
         if not refusals:
             return
         if refusals.keys() != were_pending:

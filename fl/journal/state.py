@@ -342,7 +342,7 @@ class RunState:
             case events.ReplyFailed(phase="query") as event:
                 self.round(event.round).failed[event.site] = event
                 self.queries.record_failure(event)
-            case events.ReplyFailed(phase="initialise") as event:
+            case events.ReplyFailed(phase="initialise" | "other") as event:
                 self._left_out(event)
             case events.SiteRevoked() as event:
                 self.training.record_revocation(event)

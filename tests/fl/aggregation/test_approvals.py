@@ -12,6 +12,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.policy.loader import Policy
 from fl.protocol.port import Failure, Reply
+from fl.report.facts.missing_sites import missing_sites
 from fl.workflows._kinds import engine_for
 from server.views.health import status
 from tests.support import control_planes, members
@@ -187,6 +188,25 @@ def test_a_run_that_every_owner_rejects_fails_with_their_reasons(tmp_path):
         sites.decide(site, "rejected", after_s=20.0, reason="no ethics vote")
     with pytest.raises(TooFewSitesError, match=r"site-1: the owner rejected study \w+: no ethics vote"):
         sites.run()
+
+
+def test_a_rejections_reason_arrives_although_the_run_never_gets_enough_sites(tmp_path):
+    sites = Federation(tmp_path, TRAINING)
+    sites.online = lambda: SITES[:1]
+    sites.decide("site-1", "rejected", after_s=20.0, reason="no ethics vote")
+    with pytest.raises(TooFewSitesError, match=r"site-1: the owner rejected study \w+: no ethics vote"):
+        sites.run()
+
+
+def test_a_rejections_reason_arrives_although_no_round_selects_the_site(tmp_path):
+    sites = Federation(tmp_path, {**TRAINING, "run": {"rounds": 1, "seed": 1}, "round": {"cohort": 1}})
+    sites.decide("site-1")
+    sites.decide("site-2")
+    sites.decide("site-3", "rejected", after_s=20.0, reason="no ethics vote")
+    state = sites.run()
+    assert "site-3" not in state.training.selected
+    missing = missing_sites(state, sites.config.to_dict(), sites.directory)
+    assert missing["site-3"].reason.endswith(": no ethics vote")
 
 
 def test_after_wait_s_a_run_starts_without_a_pending_site_which_joins_later(tmp_path):
