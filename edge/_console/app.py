@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from fastapi import FastAPI, Response
 from fastapi.exceptions import RequestValidationError
 from starlette.exceptions import HTTPException
@@ -11,6 +13,9 @@ from edge._console.sessions import Sessions
 from edge._console.worker import Workers
 from edge.home import Home, _ConsoleSettings
 from fl._web import layout
+from fl._web.answers import MemoryAnswers
+from fl._web.drafts import MemoryDrafts
+from fl._web.forms import StaleFormError
 from fl._web.security import Security
 
 ROUTERS = (sign_in.router, studies.router, pages.router, egress.router)
@@ -30,11 +35,16 @@ def create(home: Home, settings: _ConsoleSettings) -> FastAPI:
     app.state.sessions = Sessions(home)
     app.state.failed_sign_ins = sign_in.FailureLog()
     app.state.workers = Workers()
+    app.state.answers = MemoryAnswers()
+    app.state.drafts = MemoryDrafts()
+    app.state.form_lock = asyncio.Lock()  # for the actions that have no lock of their own
+    app.state.assessments = {}
     for router in ROUTERS:
         app.include_router(router)
     app.get("/static/{name}")(_static_file)
     for refusal in (HTTPException, RequestValidationError):
         app.add_exception_handler(refusal, page.render_refusal)
+    app.add_exception_handler(StaleFormError, page.render_stale)
     app.middleware("http")(guard.guard)
     # No HSTS: it would apply to every port of the name, such as a dashboard's on localhost.
     app.add_middleware(Security, is_secure=False)

@@ -10,6 +10,7 @@ import asyncio
 import dataclasses
 import datetime
 import re
+import urllib.parse
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,7 +18,7 @@ from fastapi import APIRouter, Request
 from fastapi.responses import HTMLResponse, Response, StreamingResponse
 from markupsafe import Markup
 
-from edge._console import page, views, worker
+from edge._console import file_names, page, views, worker
 from edge._console.pages import unavailable
 from edge.egress import export
 from edge.egress._study_filter import is_selected
@@ -44,6 +45,11 @@ class Choice:
     until: str
     study: str
 
+    @property
+    def query(self) -> str:
+        """Empty fields are kept, because an address without any means the last ``DEFAULT_DAYS`` days."""
+        return urllib.parse.urlencode(dataclasses.asdict(self))
+
     def selection(self) -> export.Selection:
         """Return the log's filter, or raise ``InputError`` in the form's own words."""
         since = _time(self.since, "--since", "first")
@@ -69,6 +75,18 @@ async def download(request: Request, since: str = "", until: str = "", study: st
     return await _report(request, Choice(since, until, study), in_console=False)
 
 
+@router.get("/egress/download")
+async def await_download(request: Request, since: str = "", until: str = "", study: str = "") -> Response:
+    """Wait for a slow download, and then say that it is ready, because a browser keeps showing its last page."""
+    choice = Choice(since, until, study)
+    try:
+        period = choice.selection()
+    except InputError as err:
+        return _render(request, choice, status=400, mistake=err.message, purposes={})
+    task = await _await_report(request, period, choice.study, False)
+    return _waiting_page(request, choice, in_console=False, is_ready=task.done())
+
+
 @router.get("/egress/log.csv")
 def download_entries(request: Request, since: str = "", until: str = "", study: str = "") -> Response:
     """Stream the table of ``fl site log --format csv``, in constant memory."""
@@ -78,7 +96,8 @@ def download_entries(request: Request, since: str = "", until: str = "", study: 
     except InputError as err:
         return _render(request, choice, status=400, mistake=err.message, purposes={})
     entries = _entries(Reader(page.home_of(request).egress), period, study)
-    return StreamingResponse(export.as_csv(entries), media_type="text/csv", headers=_attachment("site-log.csv"))
+    headers = _attachment(request, choice, "log", suffix="csv")
+    return StreamingResponse(export.as_csv(entries), media_type="text/csv", headers=headers)
 
 
 def _entries(reader: Reader, period: export.Selection, study_id: str) -> Iterator[Entry]:
@@ -93,43 +112,59 @@ async def _report(request: Request, choice: Choice, *, in_console: bool) -> Resp
         period = choice.selection()
     except InputError as err:
         return _render(request, choice, status=400, mistake=err.message, purposes={})
+    task = await _await_report(request, period, choice.study, in_console)
+    if not task.done():
+        return _waiting_page(request, choice, in_console=in_console, is_ready=False)
+    _discard(task)  # a result is used only once
     try:
-        values = await _prepare(request, period, choice.study, in_console)
+        values = task.result()
     except FLError as err:
         return unavailable(request, "The log of what left this site", err)
-    if values is None:
-        response = page.render(request, "egress_wait.html", status=202, in_console=in_console)
-        response.headers["Refresh"] = "1"
-        return response
     html = values["report"]["html"]
     if not in_console:
-        return HTMLResponse(html.encode(errors="replace"), headers=_attachment("site-report.html"))
+        headers = _attachment(request, choice, "report", suffix="html")
+        return HTMLResponse(html.encode(errors="replace"), headers=headers)
     return _render(request, choice, mistake="", sections=Markup(html), **values)  # noqa: S704 (its template escapes)
 
 
-async def _prepare(request: Request, *arguments: object) -> dict[str, Any] | None:
-    """Return the result of ``views.egress``, or ``None`` if it needs more time. A result is used only once."""
+async def _await_report(request: Request, *arguments: object) -> asyncio.Task[dict[str, Any]]:
+    """Start ``views.egress`` unless its task exists, and return that task when it is done, or after ``WAIT_S``."""
     home = page.home_of(request)
     key = (home.path, *arguments)
-
-    def discard(finished: asyncio.Task[dict[str, Any]]) -> None:
-        if _reports.get(key) is finished:
-            del _reports[key]
-
     if key not in _reports:
         _reports[key] = asyncio.create_task(worker.call(request, views.egress, home, *arguments))
-        _reports[key].add_done_callback(lambda finished: finished.get_loop().call_later(KEPT_S, discard, finished))
+        _reports[key].add_done_callback(lambda finished: finished.get_loop().call_later(KEPT_S, _discard, finished))
     task = _reports[key]
     await asyncio.wait([task], timeout=WAIT_S)
-    if not task.done():
-        return None
-    discard(task)
-    return task.result()
+    return task
+
+
+def _discard(finished: asyncio.Task[dict[str, Any]]) -> None:
+    for key in [key for key, task in _reports.items() if task is finished]:
+        del _reports[key]
+
+
+def _waiting_page(request: Request, choice: Choice, *, in_console: bool, is_ready: bool) -> Response:
+    response = page.render(
+        request,
+        "egress_wait.html",
+        status=200 if is_ready else 202,
+        in_console=in_console,
+        is_ready=is_ready,
+        query=choice.query,
+    )
+    if in_console:
+        response.headers["Refresh"] = "1"
+    elif is_ready:
+        response.headers["Refresh"] = f"0; url=/egress/report.html?{choice.query}"
+    else:
+        response.headers["Refresh"] = f"1; url=/egress/download?{choice.query}"
+    return response
 
 
 def _render(request: Request, choice: Choice, **values: Any) -> Response:
     periods = {"Last 30 days": _first_of_last(30), "Last 12 months": _first_of_last(365), "All time": ""}
-    return page.render(request, "egress.html", choice=dataclasses.asdict(choice), periods=periods, **values)
+    return page.render(request, "egress.html", choice=choice, periods=periods, **values)
 
 
 def _time(day: str, option: str, which: str) -> str:
@@ -146,5 +181,6 @@ def _first_of_last(days: int) -> str:
     return (today - datetime.timedelta(days=days - 1)).isoformat()
 
 
-def _attachment(name: str) -> dict[str, str]:
-    return {"Content-Disposition": f'attachment; filename="{name}"'}
+def _attachment(request: Request, choice: Choice, kind: str, *, suffix: str) -> dict[str, str]:
+    period = f"{choice.since or 'start'}-to-{choice.until or _first_of_last(1)}"
+    return file_names.attachment(request, kind, period, choice.study and f"study-{choice.study}", suffix=suffix)

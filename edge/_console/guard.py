@@ -1,6 +1,7 @@
 """The checks that every request passes before it reaches a route: host, origin, size, session, CSRF token and role.
 
-A route finds the session in ``request.state.session``, and the fields of a form in ``request.state.form``.
+A route finds the session in ``request.state.session``, and a form in ``request.state.form``. The guard takes the steps
+of ``fl._web.forms`` for every form, except for comparing the state, which the route does under its own lock.
 """
 
 from __future__ import annotations
@@ -9,16 +10,20 @@ import hmac
 import logging
 import urllib.parse
 from collections.abc import Awaitable, Callable
+from typing import cast
 
 from fastapi import HTTPException, Request, Response
-from fastapi.responses import PlainTextResponse, RedirectResponse
+from fastapi.responses import PlainTextResponse, RedirectResponse, StreamingResponse
 from starlette.requests import ClientDisconnect
 
 from edge._console import page, users, worker
+from edge._console.sessions import Session
 from edge._shell import owner_command
 from edge.egress import lost_state
 from edge.home import split_address
-from fl.errors import ConfigError, FLError
+from fl._web.answers import MemoryAnswers
+from fl._web.forms import Form
+from fl.errors import ConfigError, FLError, InputError
 from fl.system._loopback import is_loopback
 
 log = logging.getLogger(__name__)
@@ -33,6 +38,7 @@ Route = Callable[[Request], Awaitable[Response]]
 async def guard(request: Request, route: Route) -> Response:
     """Answer a request, or refuse it. No exception reaches uvicorn, which would log its text."""
     request.state.session = None
+    request.state.form = None
     try:
         return await _answer(request, route)
     except HTTPException as refusal:
@@ -46,15 +52,9 @@ async def guard(request: Request, route: Route) -> Response:
         return page.render_error(request, error)
 
 
-def is_secure(request: Request) -> bool:
-    """Whether the browser uses TLS, with the console or with a proxy at ``console.url``."""
-    public_url: str = request.app.state.settings.base_url
-    return request.scope["scheme"] == "https" or public_url == f"https://{request.headers['host']}"
-
-
 def cookie_name(request: Request) -> str:
     """Return a name that depends on the browser's port, because the ports of a host share their cookies."""
-    prefix = "__Host-" if is_secure(request) else ""
+    prefix = "__Host-" if page.is_secure(request) else ""
     return f"{prefix}fedfleet_console_{users.sha256(request.headers['host'])[:12]}"
 
 
@@ -74,15 +74,49 @@ async def _answer(request: Request, route: Route) -> Response:
     request.state.session = session
     if path == SIGN_IN or path.startswith("/static/"):
         return await route(request)
+    if is_reading:
+        return await route(request) if session else _to_sign_in({"to": _page_of(request)})
+    return await _answer_form(request, route, session)
+
+
+async def _answer_form(request: Request, route: Route, session: Session | None) -> Response:
+    form: Form = request.state.form
+    if form.is_from_ended_session(session.csrf if session else ""):
+        response = _to_sign_in({"to": form.page, "ended": "1"})
+        request.app.state.drafts.keep(request, response, form, is_secure=page.is_secure(request))
+        return response
     if session is None:
-        # A form is sent to an address directly below its page.
-        query = {"to": path} if is_reading else {"to": path.rpartition("/")[0], "ended": "1"}
-        return RedirectResponse(f"{SIGN_IN}?{urllib.parse.urlencode(query)}", 303)
-    if not is_reading and not hmac.compare_digest(request.state.form.get("csrf", "").encode(), session.csrf.encode()):
+        return _to_sign_in({"to": form.page, "ended": "1"})
+    if not hmac.compare_digest(form.csrf.encode(), session.csrf.encode()):
         raise HTTPException(403, "this form is from an earlier sign-in, so nothing was done; open the page again")
-    if not is_reading and session.user.read_only and path != SIGN_OUT:
+    if form.action == SIGN_OUT:
+        return await route(request)
+    if session.user.read_only:
         raise HTTPException(403, "your access is read-only, so nothing was done; ask a user who may decide")
-    return await route(request)
+    try:
+        form.check_complete()
+    except InputError as err:
+        raise HTTPException(400, err.message_with_hint) from None
+    answers: MemoryAnswers = request.app.state.answers
+    return await answers.once(session.name, form, lambda: _buffered(request, route))
+
+
+async def _buffered(request: Request, route: Route) -> Response:
+    """A middleware receives every response as a stream, which could be sent only once."""
+    response = cast("StreamingResponse", await route(request))
+    chunks = [cast("bytes", chunk) async for chunk in response.body_iterator]
+    return Response(b"".join(chunks), response.status_code, response.headers)
+
+
+def _to_sign_in(query: dict[str, str]) -> Response:
+    return RedirectResponse(f"{SIGN_IN}?{urllib.parse.urlencode(query)}", 303)
+
+
+def _page_of(request: Request) -> str:
+    """A download would leave the sign-in page on the screen, so it leads to the page that it is directly below."""
+    path, separator, query = page.address_of(request).partition("?")
+    parent, _, name = path.rpartition("/")
+    return (parent if "." in name else path) + separator + query
 
 
 def _await_confirmation(request: Request) -> Response:
@@ -109,14 +143,15 @@ def _is_own_origin(request: Request, *, is_reading: bool) -> bool:
     if is_reading:
         is_foreign = headers.get("sec-fetch-site") in ("cross-site", "same-site")
         return not is_foreign or headers.get("sec-fetch-dest") == "document"
-    scheme = "https" if is_secure(request) else "http"
+    scheme = "https" if page.is_secure(request) else "http"
     return headers.get("origin") == f"{scheme}://{headers['host']}"
 
 
-async def _read_form(request: Request) -> dict[str, str]:
+async def _read_form(request: Request) -> Form:
     body = b""
     async for chunk in request.stream():
         body += chunk
         if len(body) > MAX_BODY_BYTES:
             raise HTTPException(413, f"the form is larger than {MAX_BODY_BYTES // 1024} KiB")
-    return dict(urllib.parse.parse_qsl(body.decode(errors="replace")))
+    fields = urllib.parse.parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
+    return Form.parse(request.scope["path"], fields)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import urllib.parse
 
 import jinja2
 from fastapi import Request, Response
@@ -12,8 +13,11 @@ from starlette.exceptions import HTTPException
 
 from edge._shell import owner_command
 from edge.approvals._code import visible
+from edge.egress import _pause
 from edge.home import Home
 from fl._web import layout
+from fl._web.drafts import Drafts
+from fl._web.forms import Form, HiddenFields
 from fl.errors import FLError
 from fl.policy.loader import Policy
 from fl.report.render import templates
@@ -34,6 +38,28 @@ def policy_of(request: Request) -> Policy:
     return Policy.from_file(home_of(request).policy)
 
 
+def is_secure(request: Request) -> bool:
+    """Whether the browser uses TLS, with the console or with a proxy at ``console.url``."""
+    public_url: str = request.app.state.settings.base_url
+    return request.scope["scheme"] == "https" or public_url == f"https://{request.headers['host']}"
+
+
+def address_of(request: Request) -> str:
+    """Return the path and query of the page that was requested, or that a form was sent from."""
+    form: Form | None = request.state.form
+    if form is not None:
+        return form.page
+    path = urllib.parse.quote(request.scope["path"])
+    query = request.scope["query_string"].decode(errors="replace")
+    return f"{path}?{query}" if query else path
+
+
+def entered(request: Request) -> dict[str, str]:
+    """Return the fields that a person has filled in; none unless the request is a form."""
+    form: Form | None = request.state.form
+    return dict(form.entered) if form else {}
+
+
 def render(request: Request, template: str, /, *, status: int = 200, **values: object) -> Response:
     """Render a page. Every value is escaped, and its invisible characters are shown."""
     session = request.state.session
@@ -41,8 +67,20 @@ def render(request: Request, template: str, /, *, status: int = 200, **values: o
     frame["read_only"] = bool(session and session.user.read_only)
     now_s = request.app.state.sessions.clock()
     frame["token_notice"] = session.user.describe_expiry(now_s) if session and session.user.needs_renewal(now_s) else ""
+    if session:
+        frame["pause"] = _pause.notice(home_of(request))
+        frame["form_fields"] = HiddenFields(csrf=session.csrf, page=address_of(request))
     html = _environment().get_template(f"templates/{template}").render(frame | values)
-    return HTMLResponse(html.encode(errors="backslashreplace"), status)
+    response = HTMLResponse(html.encode(errors="backslashreplace"), status)
+    if not session:
+        return response
+    drafts: Drafts = request.app.state.drafts
+    return drafts.restore(request, address_of(request), response, is_secure=is_secure(request))
+
+
+def render_stale(request: Request, error: Exception) -> Response:
+    """Render the differences of a ``StaleFormError``."""
+    return render(request, "stale.html", status=409, error=error, form=request.state.form)
 
 
 def render_error(request: Request, error: FLError) -> Response:

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Request
 from fastapi.responses import RedirectResponse, Response
 from starlette.concurrency import run_in_threadpool
 
-from edge._console import page, views, worker
+from edge._console import assumptions, page, views, worker
 from edge._console.studies import _decider
 from edge.egress import _pause
 from edge.home import Home
@@ -37,10 +37,13 @@ async def resume(request: Request) -> Response:
 
 
 async def _switch(request: Request, change: Callable[..., bool]) -> Response:
-    try:
-        await run_in_threadpool(change, page.home_of(request), by=_decider(request))  # the worker may be busy
-    except FLError as err:
-        return page.render_error(request, err)
+    home = page.home_of(request)
+    async with request.app.state.form_lock:
+        request.state.form.check(assumptions.of_pause(home))
+        try:
+            await run_in_threadpool(change, home, by=_decider(request))  # the worker may be busy
+        except FLError as err:
+            return page.render_error(request, err)
     return RedirectResponse("/activity", 303)
 
 

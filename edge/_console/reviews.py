@@ -6,9 +6,11 @@ import dataclasses
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from edge.approvals import _binding, decisions, store
+from edge._console import assumptions
+from edge.approvals import decisions, store
 from edge.approvals._summary import StudySummary
 from edge.home import Home
+from fl._web.forms import Change, Form, StaleFormError, State
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 
@@ -21,23 +23,13 @@ class RenderedReview:
     """A review for a study's page."""
 
     html: str
-    fingerprint: str
+    assumed: State
+    """What an approval assumes about the review."""
     summary: StudySummary
     reviewed: str
     removed_datasets: list[str]
     risks: list[str]
     """The sentences that the owner must accept."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Approval:
-    """What a person has sent with the approval form."""
-
-    by: str
-    until: str
-    shown: str
-    fingerprint: str
-    accepted_fields: Sequence[str]
 
 
 def render(home: Home, digest: str) -> RenderedReview:
@@ -48,7 +40,7 @@ def render(home: Home, digest: str) -> RenderedReview:
     review = _build(home, policy, store.find(home, digest))
     return RenderedReview(
         html=page.fragment(review),
-        fingerprint=review.fingerprint,
+        assumed=assumptions.of_review(review),
         summary=review.summary,
         removed_datasets=review.people.removed_datasets,
         reviewed=review.coverage.token,
@@ -64,49 +56,39 @@ def printable(home: Home, digest: str) -> str:
     return page.printable(review, home.site().id)
 
 
-def approve(home: Home, digest: str, approval: Approval) -> None:
-    """Approve a study, if it and its risks are as they were shown.
+def approve(home: Home, digest: str, form: Form, by: str) -> Sequence[Change]:
+    """Approve a study, or return how it differs from what the form's page showed.
 
     Raises:
-        ChangedError: If they are not.
         FLError: If a risk was not accepted, or as ``decisions.approve``.
     """
+    try:
+        _approve(home, digest, form, by)
+    except StaleFormError as stale:
+        return stale.changes
+    return ()
+
+
+def _approve(home: Home, digest: str, form: Form, by: str) -> None:
     policy = Policy.from_file(home.policy)
     entry = store.find(home, digest)
     review = _build(home, policy, entry)
-    if review.fingerprint != approval.fingerprint:
-        raise _binding.ChangedError(
-            f"study {entry.id}, its gaps or its risks have changed since it was shown", hint="read the review again"
-        )
+    form.check(assumptions.of_review(review))
+    entered = dict(form.entered)
     risks = _risks(review)
-    if any(f"risk-{index}" not in approval.accepted_fields for index in range(len(risks))):
+    if any(entered.get(f"risk-{index}") != "accepted" for index in range(len(risks))):
         raise ConfigError("a risk of this study was not accepted", hint="accept each risk, or reject the study")
     decisions.approve(
         home,
         policy,
         entry,
-        approval.until,
+        entered.get("until", ""),
         accept_risk=bool(risks),
-        by=approval.by,
-        shown=approval.shown,
+        by=by,
+        check=lambda stored: form.check(assumptions.of_decision(home, stored)),
         people=review.people,
         reviewed=review.coverage.token,
     )
-
-
-def exceeded(home: Home) -> dict[str, float | None]:
-    """Return each study's ``Notes.exceeded_s`` under today's files, by digest."""
-    from edge.approvals import _coverage
-
-    entries = _coverage.entries(home, Policy.from_file(home.policy))
-    return {entry.scope.digest: entry.notes.exceeded_s for entry in entries}
-
-
-def settle(home: Home, name: str, by: str) -> None:
-    """Settle a removed dataset."""
-    from edge.approvals import _removed
-
-    _removed.settle(home, name, by=by)
 
 
 def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:

@@ -46,7 +46,7 @@ async def show_form(request: Request, to: str = "/", ended: str = "") -> Respons
 @router.post(guard.SIGN_IN)
 async def sign_in(request: Request) -> Response:
     """Open a session, and continue to the page that was asked for."""
-    form = request.state.form
+    form = page.entered(request)
     to = _own_path(form.get("to", ""))
     address = request.client.host if request.client else "an unknown address"
     user = users.with_token(page.home_of(request), form.get("token", ""))
@@ -63,7 +63,7 @@ async def sign_in(request: Request) -> Response:
     sessions.close(request.cookies.get(name, ""))
     response = RedirectResponse(to, 303)
     # With "strict", a link in a web mail client would always lead to the sign-in page.
-    response.set_cookie(name, sessions.open(user), httponly=True, samesite="lax", secure=guard.is_secure(request))
+    response.set_cookie(name, sessions.open(user), httponly=True, samesite="lax", secure=page.is_secure(request))
     log.info("%s signed in", user.name)
     return response
 
@@ -74,9 +74,9 @@ async def sign_out(request: Request) -> Response:
     name = guard.cookie_name(request)
     request.app.state.sessions.close(request.cookies[name])
     response = RedirectResponse(guard.SIGN_IN, 303)
-    response.delete_cookie(name, httponly=True, secure=guard.is_secure(request))
+    response.delete_cookie(name, httponly=True, secure=page.is_secure(request))
     return response
 
 
 def _own_path(path: str) -> str:
-    return path if re.fullmatch(r"(/[a-z0-9][a-z0-9.-]*)+", path) else "/"
+    return path if re.fullmatch(r"(/|(/[a-z0-9][a-z0-9.-]*)+)(\?[!-~]*)?", path) else "/"

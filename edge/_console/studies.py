@@ -6,22 +6,23 @@ Rejecting and revoking read no data, so that they work at once, and also if the 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import datetime
 import shlex
 import time
+import urllib.parse
 from collections.abc import Callable
 
 from fastapi import APIRouter, HTTPException, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import HTMLResponse, RedirectResponse
 
-from edge._console import page, reviews, worker
+from edge._console import assumptions, file_names, page, reviews, study_states, worker
 from edge._shell import owner_command
-from edge.approvals import _binding, _waiting, decisions, store
-from edge.approvals._summary import study_summary
+from edge.approvals import _binding, _removed, decisions, history, states, store
+from edge.approvals._summary import StudySummary
 from edge.egress import _withheld
 from edge.home import Home
+from fl._web.forms import StaleFormError
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, InputError
 
@@ -35,42 +36,18 @@ FIELD_NAMES = {"--until": "the last valid day", "--reason": "the reason"}
 @router.get("/")
 async def list_studies(request: Request) -> Response:
     """Show the waiting studies, those that may run, and the past ones."""
-    home = page.home_of(request)
-    policy = page.policy_of(request)
-    studies = [study_summary(entry, policy, time.time()) for entry in await _current_entries(request)]
-    waiting_digests = {entry.scope.digest for entry in await run_in_threadpool(_waiting.awaited, home)}
-    waiting_digests &= {study.digest for study in studies if study.needs_decision}
-    others = [study for study in studies if study.digest not in waiting_digests]
+    entries = await run_in_threadpool(store.entries, page.home_of(request))
+    studies = await study_states.describe(request, entries)
+    others = [study for study in studies if not study.is_awaited]
     return page.render(
         request,
         "studies.html",
-        policy=policy,
-        waiting=[study for study in studies if study.digest in waiting_digests],
-        permitted=[study for study in others if study.state in ("approved", "allowed")],
+        policy=page.policy_of(request),
+        waiting=[study for study in studies if study.is_awaited],
+        permitted=[study for study in others if study.may_run],
         undecided=[study for study in others if study.state == "pending"],
-        past=[study for study in others if study.state not in ("approved", "allowed", "pending")],
+        past=[study for study in others if not study.may_run and study.state != "pending"],
     )
-
-
-async def _current_entries(request: Request) -> list[store.Entry]:
-    """Return the studies, after a worker has checked the approvals whose last request predates an edit."""
-    home = page.home_of(request)
-    entries = await run_in_threadpool(store.entries, home)
-    files = _binding.files_digest(home)
-    approved = (entry for entry in entries if entry.own_state(time.time()) == "approved")
-    outdated = {entry.scope.digest: entry.decision for entry in approved if entry.notes.files != files}
-    exceeded: dict[str, float | None]
-    checked, exceeded = getattr(request.app.state, "checked_approvals", (None, {}))
-    if outdated and checked != (files, outdated):
-        exceeded = {}
-        with contextlib.suppress(FLError):  # the owner must still be able to find a study and revoke it
-            exceeded = await worker.call(request, reviews.exceeded, home)
-            request.app.state.checked_approvals = (files, outdated), exceeded
-    for index, entry in enumerate(entries):
-        if entry.scope.digest in outdated and entry.scope.digest in exceeded:
-            notes = dataclasses.replace(entry.notes, exceeded_s=exceeded[entry.scope.digest])
-            entries[index] = dataclasses.replace(entry, notes=notes)
-    return entries
 
 
 @router.get("/studies/{study_id}")
@@ -90,7 +67,7 @@ async def download(request: Request, study_id: str) -> Response:
     """Send the printable review as a file."""
     entry = await _find(request, study_id)
     html = await worker.call(request, reviews.printable, page.home_of(request), entry.scope.digest)
-    headers = {"Content-Disposition": f'attachment; filename="review-{entry.id}.html"'}
+    headers = file_names.attachment(request, "review", entry.id, suffix="html")
     return HTMLResponse(html.encode(errors="backslashreplace"), headers=headers)
 
 
@@ -98,32 +75,28 @@ async def download(request: Request, study_id: str) -> Response:
 async def approve(request: Request, study_id: str) -> Response:
     """Approve the study that was shown."""
     entry = await _find(request, study_id)
+    home = page.home_of(request)
     form = request.state.form
-    approval = reviews.Approval(
-        by=_decider(request),
-        until=form.get("until", ""),
-        shown=form.get("shown", ""),
-        fingerprint=form.get("fingerprint", ""),
-        accepted_fields=[name for name, value in form.items() if value == "accepted"],
-    )
+    form.check(assumptions.of_decision(home, entry))  # before the slow count; the worker checks again under a lock
     try:
-        _binding.check(entry, approval.shown)  # before the slow count; decisions.approve checks again under a lock
-        await worker.call(request, reviews.approve, page.home_of(request), entry.scope.digest, approval)
+        changes = await worker.call(request, reviews.approve, home, entry.scope.digest, form, _decider(request))
     except FLError as err:
         return await _study_page(request, study_id, has_review=True, refusal=err)
+    if changes:
+        raise StaleFormError(changes)
     return RedirectResponse(f"/studies/{study_id}/decision", 303)
 
 
 @router.post("/studies/{study_id}/reject")
 async def reject(request: Request, study_id: str) -> Response:
     """Reject the study that was shown."""
-    return await _decide(request, study_id, decisions.reject, request.state.form.get("reason", ""))
+    return await _decide(request, study_id, decisions.reject, page.entered(request).get("reason", ""))
 
 
 @router.post("/studies/{study_id}/revoke")
 async def revoke(request: Request, study_id: str) -> Response:
     """Revoke the approval that was shown."""
-    return await _decide(request, study_id, decisions.revoke, request.state.form.get("reason", ""))
+    return await _decide(request, study_id, decisions.revoke, page.entered(request).get("reason", ""))
 
 
 @router.post("/studies/{study_id}/lift")
@@ -136,22 +109,31 @@ async def lift(request: Request, study_id: str) -> Response:
 async def settle(request: Request, study_id: str) -> Response:
     """Settle a removed dataset that a review warns about."""
     await _find(request, study_id)
-    name = request.state.form.get("dataset", "")
-    try:
-        await worker.call(request, reviews.settle, page.home_of(request), name, _decider(request))
-    except FLError as err:
-        return await _study_page(request, study_id, has_review=False, refusal=err)
-    return RedirectResponse(f"/studies/{study_id}", 303)
+    home = page.home_of(request)
+    name = page.entered(request).get("dataset", "")
+    async with request.app.state.form_lock:
+        request.state.form.check(assumptions.of_removed_dataset(home, name))
+        try:
+            await run_in_threadpool(_removed.settle, home, name, by=_decider(request))
+        except FLError as err:
+            return await _study_page(request, study_id, has_review=False, refusal=err)
+    return RedirectResponse(f"/studies/{study_id}?{urllib.parse.urlencode({'settled': name})}", 303)
 
 
 async def _decide(request: Request, study_id: str, decide: Callable[..., None], *values: str) -> Response:
     entry = await _find(request, study_id)
-    form = request.state.form
-    shown = form.get("shown", "")
-    arguments = (page.home_of(request), page.policy_of(request), entry, *values)
+    home = page.home_of(request)
+
+    def check(stored: store.Entry) -> None:
+        request.state.form.check(assumptions.of_decision(home, stored))
+
+    check(entry)  # first, because a stale form would otherwise get the error of an impossible decision
     try:
-        _binding.check(entry, shown)
-        await run_in_threadpool(decide, *arguments, by=_decider(request), shown=shown)
+        await run_in_threadpool(
+            decide, home, page.policy_of(request), entry, *values, by=_decider(request), check=check
+        )
+    except StaleFormError:
+        raise
     except FLError as err:
         return await _study_page(request, study_id, has_review=False, refusal=err)
     return RedirectResponse(f"/studies/{study_id}/decision", 303)
@@ -168,6 +150,9 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
             review = await worker.call(request, reviews.render, home, entry.scope.digest)
         except FLError as err:
             review_error = err
+    study = review.summary if review else (await study_states.describe(request, [entry]))[0]
+    steps = [] if review else await run_in_threadpool(history.of_study, home, entry.id)
+    settled = request.query_params.get("settled", "")
     today = datetime.datetime.now(find_zone(policy.hours.time_zone)).date()
     until = str(today + SUGGESTED_VALIDITY)
     command = ""
@@ -177,18 +162,25 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
         request,
         "study.html",
         status=_status(refusal),
-        study=review.summary if review else study_summary(entry, policy, time.time()),
+        study=study,
+        history=steps,
+        is_lifted=bool(steps) and steps[-1].outcome == history.LIFTED,
+        related=await _related(request, entry),
+        settled=settled if settled in _removed.settled(home) else "",
+        removed={name: assumptions.of_removed_dataset(home, name) for name in review.removed_datasets}
+        if review
+        else {},
         has_approval=entry.own_state(time.time()) == "approved",
         has_hold=store._is_remembered(home, entry),
         notices=await run_in_threadpool(_notices, home, entry.id),
         decision=entry.decision,
         path=f"/studies/{study_id}",
-        shown=_binding.stamp(entry),
+        assumed=assumptions.of_decision(home, entry),
         policy=policy,
         review=review,
         review_error=review_error,
         refusal=refusal and _in_form_terms(refusal),
-        typed={"until": until, "reason": ""} | (request.state.form if refusal else {}),
+        typed={"until": until, "reason": ""} | page.entered(request),
         today=today,
         command=command,
         has_task_pods=home.site().pods is not None,
@@ -201,6 +193,13 @@ async def _find(request: Request, study_id: str) -> store.Entry:
         return await run_in_threadpool(store.find, page.home_of(request), study_id)
     except ConfigError:
         raise HTTPException(404, "this site has no such study; a newer request may have replaced it") from None
+
+
+async def _related(request: Request, entry: store.Entry) -> list[StudySummary]:
+    if not entry.is_blocked:
+        return []
+    entries = await run_in_threadpool(store.entries, page.home_of(request))
+    return await study_states.describe(request, states.related(entry, entries))
 
 
 def _notices(home: Home, study_id: str) -> list[str]:

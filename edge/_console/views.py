@@ -28,43 +28,37 @@ MAX_RESULTS = 30
 
 def activity(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site status``, the current run's study and the latest replies."""
-    from edge.approvals import _waiting
+    from edge._console import assumptions
+    from edge.approvals import current_run, states
     from edge.egress import _withheld
     from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
     from edge.serving import owner
     from edge.serving._summary import serving_summary
     from fl.config._records import as_record
+    from fl.policy.loader import Policy
 
     status = as_record(SiteStatus, status_now(home))
     # The reason for a task's failure can quote a record.
     shown = dataclasses.replace(status, failed=(), warnings=(), pending=(), run_id=None)
+    run = current_run.find(home, status.run_id) if status.run_id and status.is_running else None
+    studies = []
+    with contextlib.suppress(FLError):  # the warnings report an invalid policy
+        studies = states.current(home, Policy.from_file(home.policy))
     return {
         "state": status.state,
-        "paused_s": status.paused_since_s,
+        "assumed": assumptions.of_pause(home),
         "withheld": _withheld.notices(home),
         "waits_for": str(status.waits_for),
         "warnings": [str(warning) for warning in status.warnings],
-        "run": _current_run(home, status.run_id) if status.run_id and status.is_running else None,
-        "num_pending": len(_waiting.awaited(home)),
+        "run": run,
+        "num_pending": sum(study.is_awaited for study in studies),
         "failures_s": [failure.at_s for failure in status.failed],
         "replies": _latest_replies(home),
         "serving": owner.summary_rows(serving_summary(home, is_running=status.is_running)),
         "details": rows(shown, time.time()),
         "checked_s": time.time(),
     }
-
-
-def _current_run(home: Home, run_id: int) -> dict[str, Any]:
-    from edge.approvals import store
-    from edge.spool import studies
-    from fl.protocol.study import Study
-
-    study = Study()
-    with contextlib.suppress(FLError):  # the run is worth showing without its description
-        study = studies.load(home, run_id)
-    states = {entry.id: entry.state(time.time()) for entry in store.entries(home) if entry.study == study}
-    return {**dataclasses.asdict(study), "id": run_id, "studies": states}
 
 
 def _latest_replies(home: Home) -> list[dict[str, Any]]:
@@ -159,9 +153,9 @@ def _budget(home: Home, population: str, rules: Policy) -> dict[str, Any]:
 
 def egress(home: Home, period: Selection, study_id: str, in_console: bool) -> dict[str, Any]:
     """Return the report of ``fl site report``, and the studies to choose from."""
-    from edge.approvals import store
+    from edge.approvals import states, store
     from edge.reports import _egress_page
 
-    report = _egress_page.render(home, period, study_id=study_id, in_console=in_console)
+    report = _egress_page.render(home, period, study_id=study_id, in_console=in_console, states=states.for_report(home))
     purposes = {entry.id: entry.scope.purpose or entry.study.run for entry in store.entries(home)}
     return {"report": dataclasses.asdict(report), "purposes": purposes}

@@ -1,7 +1,8 @@
 """Study approval at a site: what the policy does not cover waits until the owner approves or rejects it.
 
-``scope`` defines what an approval is bound to, ``store`` keeps studies and decisions, ``gate`` checks each request, and
-``_review`` and ``decisions`` are the owner's side. The names here are imported lazily, so that ``fl`` starts quickly.
+``scope`` defines what an approval is bound to, ``store`` keeps studies and decisions, ``gate`` checks each request,
+``states`` derives each study's state today, and ``_review`` and ``decisions`` are the owner's side. The names here are
+imported lazily, so that ``fl`` starts quickly.
 """
 
 from __future__ import annotations

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import hashlib
-import json
 import os
 import tempfile
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from edge.approvals import store
 from edge.home import Home
@@ -22,10 +19,8 @@ class ChangedError(ConfigError):
     """A study is no longer as it was shown, so nothing was decided."""
 
 
-def stamp(entry: store.Entry) -> str:
-    """Digest a study and its state. The latest run is left out, or the centre could keep a revocation from applying."""
-    decision = entry.decision and dataclasses.astuple(dataclasses.replace(entry.decision, coverage=None))
-    return hashlib.sha256(json.dumps([entry.scope.digest, entry.own_state(time.time()), decision]).encode()).hexdigest()
+Check = Callable[[store.Entry], None]
+"""Raises if the stored study is not as it was shown."""
 
 
 def files_digest(home: Home) -> str:
@@ -37,27 +32,14 @@ def files_digest(home: Home) -> str:
     return digest.hexdigest()
 
 
-def check(entry: store.Entry, shown: str) -> None:
-    """Compare a study with the stamp that it had when it was shown.
-
-    Raises:
-        ChangedError: If they differ.
-    """
-    if stamp(entry) != shown:
-        raise ChangedError(
-            f"study {entry.id} has changed since it was shown, and is now {entry.state(time.time())}",
-            hint="check its state, and decide again if necessary",
-        )
-
-
 @contextlib.contextmanager
-def deciding(home: Home, entry: store.Entry, shown: str | None) -> Iterator[None]:
+def deciding(home: Home, entry: store.Entry, check: Check | None) -> Iterator[None]:
     """Exclude other decisions, so that the last one in the log is in force, and ``check`` the stored study."""
     directory = home.approvals / "decisions"
     with writing(directory):
         directory.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=directory).close()  # a decision that cannot be stored must not be logged
         with open_descriptor(directory, os.O_RDONLY | os.O_DIRECTORY, lock=True):
-            if shown is not None:
-                check(store.find(home, entry.scope.digest), shown)
+            if check is not None:
+                check(store.find(home, entry.scope.digest))
             yield

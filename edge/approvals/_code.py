@@ -1,4 +1,4 @@
-"""Reads a study's stored code, and finds the changes since the last approved version.
+"""Reads a study's stored code, and finds the changes since the last approved version and a blocked one.
 
 Nothing here imports or runs that code. Everything in a study is untrusted text; print it only through ``visible``.
 """
@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import functools
 import hashlib
 import importlib.util
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import tomli_w
@@ -19,9 +20,8 @@ from edge.approvals import store
 from edge.approvals.store import Entry
 from edge.home import Home
 from fl.config._project import manifest
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FLError
 from fl.flower import signing
-from fl.policy.loader import Policy
 from fl.system._file_errors import reading
 
 MAX_DIFF_LINES = 5000
@@ -31,6 +31,9 @@ _INVISIBLE = re.compile(
     "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
 """Characters that Python considers printable, but that terminals do not draw."""
+_PICTOGRAPH = "[\u2190-\u21ff\u2300-\u23ff\u25a0-\u27bf\u2b00-\u2bff\U0001f000-\U0001faff]"
+_EMOJI = re.compile(f"({_PICTOGRAPH}\ufe0f?(?:\u200d{_PICTOGRAPH}\ufe0f?)*)")
+"""Within an emoji, the joiner and the variation selector choose the picture, and so hide nothing."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,28 +57,40 @@ def visible(text: str) -> str:
     """
     if text.isascii() and text.isprintable():
         return text
+    parts = _EMOJI.split(text)
+    parts[::2] = map(_escaped, parts[::2])
+    return "".join(parts)
+
+
+def _escaped(text: str) -> str:
     return "".join(
         letter if letter == "\t" or (letter.isprintable() and not _INVISIBLE.match(letter)) else ascii(letter)[1:-1]
         for letter in text
     )
 
 
-def code(home: Home, entry: Entry, policy: Policy) -> dict[str, Any]:
-    """Return a study's files, its signers, and the changes since the last approved version, as plain data.
+def code(home: Home, entry: Entry, approved: Entry | None, blocked: Entry | None) -> dict[str, Any]:
+    """Return a study's files, its signers, and the changes since an approved and a blocked study, as plain data.
 
     Raises:
         ConfigError: If the stored bundle is missing or was changed.
     """
     contents = read_code(home, entry.scope.app)
-    files, baseline = _sources(contents), _last_approved(home, entry, policy.apps.digests)
+    files = _sources(contents)
+
+    def changes_since(base: Entry | None) -> dict[str, list[str]]:
+        return _changes(_sources(read_code(home, base.scope.app)), files) if base else {}
+
     task = None if entry.scope.kind == "Flower app" else entry.name
     return {
         "files": [dataclasses.asdict(file) for file in files.values()],
         "generated": [signing.PYPROJECT] if task is not None and _has_generated_project(contents) else [],
         "signed_by": signing.signers(contents, task),
         "warnings": list(_warnings(files, task, _task_root(contents))),
-        "compared_with": baseline.id if baseline else None,
-        "changes": _changes(_sources(read_code(home, baseline.scope.app)), files) if baseline else {},
+        "compared_with": approved.id if approved else None,
+        "changes": changes_since(approved),
+        "resembles": blocked.id if blocked else None,
+        "changes_since_blocked": changes_since(blocked),
     }
 
 
@@ -104,7 +119,7 @@ def _has_generated_project(contents: Mapping[str, bytes]) -> bool:
     return contents.get(signing.PYPROJECT) in (signing._TASK_PYPROJECT.encode(), tomli_w.dumps(expected).encode())
 
 
-def _last_approved(home: Home, entry: Entry, allowed: Collection[str]) -> Entry | None:
+def last_approved(home: Home, entry: Entry, allowed: Collection[str]) -> Entry | None:
     """Return the latest other study of the same app or task that was approved, or whose code the policy lists."""
 
     def is_earlier_version(other: Entry) -> bool:
@@ -118,6 +133,31 @@ def _last_approved(home: Home, entry: Entry, allowed: Collection[str]) -> Entry 
 
     earlier = filter(is_earlier_version, store.entries(home))
     return max(earlier, key=lambda other: other.decision.at_s if other.decision else other.first_s, default=None)
+
+
+def resembling(home: Home, entry: Entry, others: Iterable[Entry]) -> dict[str, float]:
+    """Return the resemblance of each of these studies whose code resembles that of ``entry``, by digest.
+
+    Raises:
+        ConfigError: If the bundle of ``entry`` is missing or was changed.
+    """
+    from edge.approvals import resemblance  # imports NumPy
+
+    others = [other for other in others if other.scope.app]
+    if not (entry.scope.app and others):
+        return {}
+    comparison = resemblance.Comparison(read_code(home, entry.scope.app))
+
+    @functools.cache
+    def share_of(app: str, name: str) -> float:
+        module = name.partition(":")[0].replace(".", "/") + ".py"
+        try:
+            return comparison.share(read_code(home, app), [module, f"{manifest.SOURCE_DIRECTORY}/{module}"])
+        except FLError:  # one damaged bundle must not prevent the review of every other study
+            return 0.0
+
+    shares = {other.scope.digest: share_of(other.scope.app, other.name) for other in others}
+    return {digest: share for digest, share in shares.items() if share >= resemblance.THRESHOLD}
 
 
 def _package(entry: Entry) -> str:

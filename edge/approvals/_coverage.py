@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from edge import datasets
 from edge.approvals import _binding, _gaps, _identity, store
-from edge.approvals._records import LOST, SUSPENDED, Coverage
+from edge.approvals._records import LOST, SUSPENDED, Assessment, Coverage, Standing
 from edge.approvals.store import Entry
 from edge.datasets import _removals
 from edge.home import Home
@@ -39,6 +39,8 @@ class Need:
     coverage: Coverage
     """What an approval would now cover."""
     history: _identity.History
+    is_complete: bool = True
+    """False if the dataset or the settings are invalid, so that gaps may be missing."""
 
     def with_row_rule(self, entry: Entry) -> Need:
         """Add R's row rule if a study's scope lacks it. The owner's signature fixes a scope, but not its coverage."""
@@ -69,10 +71,13 @@ def of_study(home: Home, policy: Policy, entry: Entry) -> Need:
     identity = _identity.follow(history, entry.scope.dataset, entry.notes.dataset_id)
     name = identity.name if identity else entry.scope.dataset
     gaps = _gaps.plain_texts(entry.notes.gaps)
+    is_complete = False
     with contextlib.suppress(FLError, KeyError):  # no request is admitted then, and the review says why
         dataset = datasets.offered(home, home.site())[name or DEFAULT_DATASET]
         gaps += _gaps.of_study(home, policy, entry, dataset)
+        is_complete = True
     need = of_gaps(home, gaps, name, history).with_row_rule(entry)
+    need = dataclasses.replace(need, is_complete=is_complete)
     if entry.hold is None:
         return need
     change = hashlib.sha256(f"{entry.hold.version} {entry.hold.since_s}".encode()).hexdigest()
@@ -107,21 +112,25 @@ def is_same_dataset(entry: Entry, need: Need, covered: Coverage) -> bool:
     return (today.dataset_id, today.path) == (covered.dataset_id, covered.path) and not (was_removed or is_sibling)
 
 
-def refreshed(home: Home, policy: Policy, entry: Entry, need: Need | None = None) -> Entry:
-    """Return an approved study as its next request will find it; the stored state is that of its last request."""
-    if not (entry.decision and policy.approvals.enabled and entry.own_state(time.time()) == "approved"):
-        return entry
-    if entry.decision.coverage is None:  # the next request may come after ``edge.upgrade``
-        return entry
-    need = need or of_study(home, policy, entry)
-    reasons = excess(entry, need, of_approval(entry))
-    notes = dataclasses.replace(entry.notes, exceeded_s=entry.decision.at_s if reasons else None)
-    return dataclasses.replace(entry, notes=notes, unconfirmed=tuple(reasons))
+def assess(home: Home, policy: Policy, entry: Entry) -> Assessment:
+    """Return what a study's next request will find, at a site that has approvals."""
+    need = of_study(home, policy, entry)
+    assessment = Assessment(standing=entry.standing, gaps=entry.gaps, gap_keys=entry.notes.gaps)
+    if need.is_complete and entry.notes.files != _binding.files_digest(home):
+        standing = _standing(policy, entry, need)
+        assessment = Assessment(standing=standing, gaps=tuple(map(str, need.gaps)), gap_keys=sorted(need.items))
+    has_coverage = entry.decision and entry.decision.coverage  # otherwise the next request follows ``edge.upgrade``
+    if not has_coverage or entry.own_state(time.time()) != "approved":
+        return assessment
+    unconfirmed = excess(entry, need, of_approval(entry))
+    return dataclasses.replace(assessment, unconfirmed=tuple(map(str, unconfirmed)))
 
 
-def entries(home: Home, policy: Policy) -> list[Entry]:
-    """Return all studies, ``refreshed``."""
-    return [refreshed(home, policy, entry) for entry in store.entries(home)]
+def _standing(policy: Policy, entry: Entry, need: Need) -> Standing:
+    gaps = set(_gaps.items(need.gaps))
+    if entry.standing == "allowed":  # ``need`` is that of the widest request, which this study may never make
+        gaps.difference_update(entry.notes.gaps)
+    return "pending" if gaps or policy.approvals.every_study else "allowed"
 
 
 def unseen(home: Home, entry: Entry, need: Need) -> list[str]:

@@ -6,9 +6,12 @@ import dataclasses
 import hashlib
 import json
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 FORMAT = 1
+
+Standing = Literal["pending", "allowed", "refused"]
+"""The state of a study without a decision. ``allowed``: by the policy. ``refused``: at a site without approvals."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,3 +80,15 @@ class Notes:
     """Whether every request so far waited because of a related study."""
     waiting_runs: dict[str, int] = dataclasses.field(default_factory=dict)
     """The Flower run id of each run that had to wait, by name."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Assessment:
+    """What a study's next request will find under today's files. It is never stored."""
+
+    standing: Standing
+    gaps: tuple[str, ...]
+    gap_keys: list[str]
+    """See ``Notes.gaps``."""
+    unconfirmed: tuple[str, ...] | None = None
+    """What the study's approval does not cover; ``None`` if no approval was compared."""

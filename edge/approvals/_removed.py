@@ -40,7 +40,7 @@ def needs_warning(home: Home, name: str, entry: store.Entry, population: str) ->
         populations = {removed["population"] for removed in dataset_edits._removed(home) if removed["name"] == name}
         if populations and population not in populations:
             return False
-    return entry.last_s > _settled(home).get(name, 0.0)
+    return entry.last_s > settled(home).get(name, 0.0)
 
 
 def settle(home: Home, name: str, *, by: str = "") -> list[str]:
@@ -59,11 +59,12 @@ def settle(home: Home, name: str, *, by: str = "") -> list[str]:
         hint = f"name one of: {names}" if names else "there is nothing to settle"
         raise ConfigError(f"{name[:80]!a} is not a removed dataset with earlier studies", hint=hint)
     egress.record_decision(home, "dataset settled", Study(), dataset=name, by=by)
-    write_atomic(home.approvals / FILE, json.dumps(_settled(home) | {name: time.time()}))
+    write_atomic(home.approvals / FILE, json.dumps(settled(home) | {name: time.time()}))
     return studies
 
 
-def _settled(home: Home) -> dict[str, float]:
+def settled(home: Home) -> dict[str, float]:
+    """Return when the owner last settled each dataset."""
     with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
         return {name: float(at_s) for name, at_s in json.loads((home.approvals / FILE).read_bytes()).items()}
     return {}

@@ -1,4 +1,4 @@
-"""The description of a study for its owner. Its text is untrusted; print it only through ``review.visible``."""
+"""The description of a study for its owner. Its text is untrusted; print it only through ``visible``."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import datetime
 from collections.abc import Mapping
 from typing import Any
 
+from edge.approvals import reasons
 from edge.approvals._quoting import quote
 from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
+from fl.config._project import script
 from fl.config._task_specs import kinds_in, tables_of
 from fl.config.time_windows import find_zone
 from fl.data import _row_rule
@@ -56,6 +58,34 @@ class StudySummary:
     """The rejected or revoked studies because of which this one needs an approval."""
     unconfirmed: tuple[str, ...] = ()
     """What the study's approval does not cover."""
+    reasons: tuple[str, ...] = ()
+    """Every cause for which the study needs a decision, as sentences."""
+    is_awaited: bool = False
+    """Whether a run may still wait for that decision; only ``states`` sets it."""
+
+    @property
+    def label(self) -> str:
+        """The state in the words of every page, command and report."""
+        if self.state == "approved" and self.until:
+            return f"approved until {self.until[:10]}"
+        if self.state == "allowed":
+            return "allowed by the policy"
+        return self.state
+
+    @property
+    def code_kind(self) -> str:
+        """``kind``, with scripts apart from other custom tasks."""
+        return "script" if self.kind == "custom task" and script.is_script(self.name) else self.kind
+
+    @property
+    def code_name(self) -> str:
+        """``name``, or a script's file."""
+        return script.file_of(self.name) if self.code_kind == "script" else self.name
+
+    @property
+    def may_run(self) -> bool:
+        """Whether the site answers the study's requests, unless it is paused."""
+        return self.state in ("approved", "allowed")
 
     @property
     def title(self) -> str:
@@ -131,6 +161,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         row_rule=None if is_app else _describe_row_rule(entry),
         held_by=() if entry.own_state(now_s) == "approved" else entry.held_by,
         unconfirmed=entry.unconfirmed,
+        reasons=tuple(reasons.of_study(entry, policy, now_s)),
         not_covered=[*entry.gaps, entry.hold.gap] if entry.hold else list(entry.gaps),
         first_requested=timestamp(entry.first_s),
         last_requested=timestamp(entry.last_s),

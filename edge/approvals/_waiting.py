@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import time
 from collections.abc import Collection, Sequence
 
 from edge.approvals import store
@@ -34,10 +35,12 @@ def note_ended(home: Home, numbers: Collection[int]) -> None:
             write_atomic(home.approvals / FILE, json.dumps(sorted(ended)), sync=False)
 
 
-def awaited(home: Home) -> list[store.Entry]:
-    """Return the pending studies for which a run may still wait."""
+def awaited(home: Home, entries: Sequence[store.Entry]) -> list[store.Entry]:
+    """Return those of the stored studies that are pending, and for which a run may still wait."""
     ended = _ended(home)
-    return [entry for entry in store.pending(home) if not ended.issuperset(_runs([entry]))]
+    now_s = time.time()
+    pending = (entry for entry in entries if entry.is_requested_in_vain(now_s))
+    return [entry for entry in pending if not ended.issuperset(_runs([entry]))]
 
 
 def _runs(entries: Sequence[store.Entry]) -> dict[int, str]:

@@ -6,10 +6,11 @@ import dataclasses
 import datetime
 import json
 import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge import egress
-from edge.approvals import _binding, _code, _holds, store
+from edge.approvals import _binding, _code, _holds, history, store
 from edge.approvals._records import Coverage
 from edge.approvals.store import Decision, Entry
 from edge.egress.entries import describe_owner
@@ -39,7 +40,7 @@ def approve(
     *,
     accept_risk: bool = False,
     by: str = "",
-    shown: str | None = None,
+    check: _binding.Check | None = None,
     people: People | None = None,
     reviewed: str | None = None,
 ) -> None:
@@ -51,9 +52,9 @@ def approve(
         entry: The study.
         until: The last valid day, or a date and time, in ISO 8601; by default in the policy's time zone.
         key: The private key of the policy, if the site has pinned one.
-        accept_risk: Approve despite a warning of the review.
+        accept_risk: Approve despite the review's risks, which the log then names.
         by: Who decides; by default the operating system's user.
-        shown: The study's stamp when it was shown. The decision is refused if its state has changed since.
+        check: Called with the stored study while no other decision can be made; it raises to refuse this one.
         people: The study's counts, if the caller has just made them.
         reviewed: The token of the gaps and the dataset that the review showed. By default, they are those of the last
             ``fl site study show``, or else of the last request. The approval is refused if it would cover more.
@@ -74,26 +75,24 @@ def approve(
             hint="pass the private key that signs the policy: --key FILE",
         )
     coverage = _reviewed_coverage(home, policy, entry, reviewed)
-    if not accept_risk:
-        from edge.approvals import _people  # imports the tasks
-
-        people = people or _people.count(home, policy, entry)
-        if warning := people.warning:
-            raise ConfigError(
-                f"study {entry.id} {warning}",
-                hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
-            )
+    people = people or _count_people(home, policy, entry)
+    if people.risks and not accept_risk:
+        raise ConfigError(
+            f"study {entry.id} {people.warning}",
+            hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
+        )
+    risks = [risk.sentence for risk in people.risks]
     decision = Decision(verdict="approved", at_s=time.time(), until_s=int(end.timestamp()), coverage=coverage)
     decision = decision.signed(entry.scope, key) if key else decision
-    _record(
-        home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk, key=key, by=by, shown=shown
-    )
+    _record(home, entry, decision, end.isoformat(timespec="seconds"), risks=risks, key=key, by=by, check=check)
 
 
-def reject(home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "", shown: str | None = None) -> None:
+def reject(
+    home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "", check: _binding.Check | None = None
+) -> None:
     """Block a study, even if the policy covers it, and hold related studies. The centre receives the reason.
 
-    ``by`` and ``shown`` are as for ``approve``.
+    ``by`` and ``check`` are as for ``approve``.
 
     Raises:
         ConfigError: If approvals are off, or the reason is empty or too long.
@@ -103,15 +102,15 @@ def reject(home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "
     if not reason.strip():
         raise ConfigError("--reason is empty", hint="state why, so that the researcher can change the study")
     decision = Decision(verdict="rejected", at_s=time.time(), reason=_checked_reason(reason))
-    _record(home, entry, decision, by=by, shown=shown)
+    _record(home, entry, decision, by=by, check=check)
 
 
 def revoke(
-    home: Home, policy: Policy, entry: Entry, reason: str = "", *, by: str = "", shown: str | None = None
+    home: Home, policy: Policy, entry: Entry, reason: str = "", *, by: str = "", check: _binding.Check | None = None
 ) -> None:
     """Withdraw an approval, block the study, and hold related studies.
 
-    ``by`` and ``shown`` are as for ``approve``.
+    ``by`` and ``check`` are as for ``approve``.
 
     Raises:
         ConfigError: If approvals are off, the study was not approved, or the reason is too long.
@@ -124,20 +123,26 @@ def revoke(
             hint=f"to block it: fl site study reject {entry.id} --reason TEXT",
         )
     decision = Decision(verdict="revoked", at_s=time.time(), reason=_checked_reason(reason))
-    _record(home, entry, decision, by=by, shown=shown)
+    _record(home, entry, decision, by=by, check=check)
 
 
-def _lift(home: Home, policy: Policy, entry: Entry, *, by: str = "", shown: str | None = None) -> None:
+def _lift(home: Home, policy: Policy, entry: Entry, *, by: str = "", check: _binding.Check | None = None) -> None:
     """Let the policy decide again on the studies that are related to a rejected or revoked one, which stays blocked."""
     _check_enabled(policy, entry)
-    with _binding.deciding(home, entry, shown):
+    with _binding.deciding(home, entry, check):
         if not store._is_remembered(home, entry):
             hint = "name a rejected or revoked study; fl site study list shows which ones hold others"
             if entry.held_by:
                 hint = f"name the study that holds it: fl site study lift {entry.held_by[0]}"
             raise ConfigError(f"study {entry.id} holds no related studies", hint=hint)
-        egress.record_decision(home, "hold lifted", entry.study, dataset=entry.scope.dataset, study_id=entry.id, by=by)
+        egress.record_decision(home, history.LIFTED, entry.study, dataset=entry.scope.dataset, study_id=entry.id, by=by)
         store._forget(home, entry.scope)
+
+
+def _count_people(home: Home, policy: Policy, entry: Entry) -> People:
+    from edge.approvals import _people  # imports the tasks
+
+    return _people.count(home, policy, entry)
 
 
 def _reviewed_coverage(home: Home, policy: Policy, entry: Entry, reviewed: str | None) -> Coverage:
@@ -197,14 +202,14 @@ def _record(
     decision: Decision,
     until: str = "",
     *,
-    accepted_risk: bool = False,
+    risks: Sequence[str] = (),
     key: Identity | None = None,
     by: str,
-    shown: str | None,
+    check: _binding.Check | None,
 ) -> None:
     decision = dataclasses.replace(decision, by=by or describe_owner("")["user"])
-    with _binding.deciding(home, entry, shown):
-        _log(home, entry, decision, until, accepted_risk=accepted_risk)
+    with _binding.deciding(home, entry, check):
+        _log(home, entry, decision, until, risks=risks)
         if decision.verdict != "approved":  # first, because a hold counts only together with its decision
             store._remember(home, entry)
         store.write_decision(home, entry.scope, decision)
@@ -212,7 +217,7 @@ def _record(
             _holds.release(home, entry.scope.digest, entry.hold, key)
 
 
-def _log(home: Home, entry: Entry, decision: Decision, until: str, *, accepted_risk: bool) -> None:
+def _log(home: Home, entry: Entry, decision: Decision, until: str, *, risks: Sequence[str]) -> None:
     scope = entry.scope
     own_keys = ("project", "purpose", "dataset", "kind", "app", "settings", "columns", "protection")
     bound = [(key, value) for key, value in json.loads(scope.text).items() if value and key not in own_keys]
@@ -227,7 +232,7 @@ def _log(home: Home, entry: Entry, decision: Decision, until: str, *, accepted_r
         until=until,
         study_id=entry.id,
         by=decision.by,
-        accepted_risk=accepted_risk,
+        risks=risks,
         protection=scope.protection and MinimumProtection.decode(scope.protection).describe(),
         settings=[
             f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in (*scope.settings.items(), *bound)

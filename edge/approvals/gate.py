@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from edge.approvals import _base, _binding, _bundle, _coverage, _gaps, _holds, _identity, store
 from edge.approvals._coverage import Need
-from edge.approvals._records import Notes
+from edge.approvals._records import Notes, Standing
 from edge.approvals.scope import Scope, task_settings
-from edge.approvals.store import Entry, Standing, StoreFullError
+from edge.approvals.store import Entry, StoreFullError
 from fl.config import to_dict
 from fl.data import _row_rule
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError

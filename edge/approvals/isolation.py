@@ -35,7 +35,7 @@ def describe(site: SiteFile, policy: Policy) -> str:
     loopback = "Otherwise it has only a loopback interface of its own."
     if not task_confinement.has_namespaces():
         loopback = "This account cannot create a network namespace, so training in several processes needs the network."
-    grant = "whenever it asks" if policy.apps.network else "only if you approve that"
+    grant = "whenever it asks" if policy.apps.network else "only if the owner approves that"
     return (
         f"Custom code is confined by Landlock (ABI {confinement.landlock_abi()}) and seccomp. It reads its dataset, "
         "its project, the installed software and base models, and writes its own directories. It gets the network "

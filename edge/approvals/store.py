@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Literal
 
 from edge.approvals import _holds, _relation
-from edge.approvals._records import LOST, SUSPENDED, Coverage, Notes
+from edge.approvals._records import LOST, SUSPENDED, Assessment, Coverage, Notes, Standing
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
 from fl.config._records import as_record
@@ -56,8 +56,6 @@ STALE_S = 7 * 86_400.0
 """Time without a request after which an undecided study may be deleted to make room."""
 TOUCH_INTERVAL_S = 30.0
 
-Standing = Literal["pending", "allowed", "refused"]
-"""The state of a study without a decision. ``allowed``: by the policy. ``refused``: at a site without approvals."""
 Verdict = Literal["approved", "rejected", "revoked"]
 
 _LABEL = "fedfleet study approval v1"
@@ -116,7 +114,7 @@ class Entry:
     held_by: tuple[str, ...] = ()
     """The ids of the related studies whose rejection or revocation makes this one need an approval."""
     unconfirmed: tuple[str, ...] = ()
-    """What the approval does not cover today; only ``_coverage.refreshed`` sets it."""
+    """What the approval does not cover today; only ``assessed`` sets it."""
     hold: _holds.Hold | _holds.CohortHold | None = None
     """A small change of data or sites that awaits the owner. Only ``entries`` sets it, so the gate ignores it."""
 
@@ -138,6 +136,17 @@ class Entry:
             return "project, dataset and purpose"
         return "code and settings" if _relation.has_same_task(self.scope, other.scope) else ""
 
+    def assessed(self, assessment: Assessment | None) -> Entry:
+        """Return the study with today's findings in place of those of its last request."""
+        if assessment is None:
+            return self
+        notes = dataclasses.replace(self.notes, gaps=assessment.gap_keys)
+        entry = dataclasses.replace(self, standing=assessment.standing, gaps=assessment.gaps, notes=notes)
+        if self.decision is None or assessment.unconfirmed is None:
+            return entry
+        notes = dataclasses.replace(notes, exceeded_s=self.decision.at_s if assessment.unconfirmed else None)
+        return dataclasses.replace(entry, notes=notes, unconfirmed=assessment.unconfirmed)
+
     def state(self, now_s: float) -> str:
         """Return ``own_state``, unless the study exceeds its approval, or a related study or its data holds it."""
         if self.hold and not self.is_blocked:
@@ -148,6 +157,13 @@ class Entry:
         if state == "allowed" and self.held_by:
             return "expired" if self.decision else "pending"
         return state
+
+    def is_requested_in_vain(self, now_s: float) -> bool:
+        """Whether the study needs a decision, and was requested since it has needed it."""
+        state = self.state(now_s)
+        if state == "expired" and self.decision:
+            return self.last_s >= self.decision.until_s
+        return state == "pending" and (self.standing == "pending" or bool(self.notes.waiting_runs or self.hold))
 
     def own_state(self, now_s: float) -> str:
         """Return the owner's verdict or ``expired``; the ``Standing`` if no decision applies."""
@@ -179,14 +195,7 @@ def matching(home: Home, scope: Scope) -> list[Entry]:
 def pending(home: Home) -> tuple[Entry, ...]:
     """Return the studies that need a decision, and that were requested since they have needed it."""
     now_s = time.time()
-
-    def is_waiting(entry: Entry) -> bool:
-        state = entry.state(now_s)
-        if state == "expired" and entry.decision:
-            return entry.last_s >= entry.decision.until_s
-        return state == "pending" and (entry.standing == "pending" or bool(entry.notes.waiting_runs or entry.hold))
-
-    return tuple(filter(is_waiting, entries(home)))
+    return tuple(entry for entry in entries(home) if entry.is_requested_in_vain(now_s))
 
 
 def find(home: Home, study_id: str) -> Entry:

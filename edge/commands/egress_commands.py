@@ -156,12 +156,14 @@ def report(
     The page is for a data protection officer: who asked for what and why, what was sent with which protection, what was
     refused, and whether the log is complete. It is one file, and contains no record's content.
     """
+    from edge.approvals import states
     from edge.egress import export
     from edge.reports import egress_report as page
 
     period = export.Selection(since=export.parse_time(since, "--since"), until=export.parse_time(until, "--until"))
+    site = _open(home)
     with _progress("reading the egress log") as progress:
-        findings = page.write(_open(home), out, period, progress)
+        findings = page.write(site, out, period, progress, states=states.for_report(site))
     for finding in findings:
         console.warn(f"the egress log has a gap: {finding.text}")
     console.say(f"wrote {out}")

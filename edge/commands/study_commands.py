@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-import time
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -40,13 +39,13 @@ def list_studies(
     ] = False,
 ) -> None:
     """List the studies that reached this site, pending ones first."""
-    from edge.approvals import _code, _waiting, store
-    from edge.approvals._summary import study_summary
+    from edge import datasets
+    from edge.approvals import _code, states
 
     site, policy = _open(home)
-    studies = [
-        study_summary(entry, policy, time.time()) for entry in _current_entries(site, policy, is_strict=unconfirmed)
-    ]
+    if unconfirmed:
+        datasets.declared(site)  # an invalid file would hide the gaps
+    studies = states.current(site, policy)
     if unconfirmed:
         studies = [study for study in studies if study.unconfirmed]
     studies.sort(key=lambda study: not study.needs_decision)
@@ -62,21 +61,21 @@ def list_studies(
     if not studies:
         console.say("no studies" + ("" if policy.approvals.enabled else "; approvals are off in this site's policy"))
         return
-    unawaited = {entry.id for entry in store.pending(site)} - {entry.id for entry in _waiting.awaited(site)}
     rows = [
         (
             study.id,
-            f"{study.state}, no run waits" if study.id in unawaited else _describe_state(study),
+            f"{study.label}, no run waits" if study.needs_decision and not study.is_awaited else study.label,
             study.project,
             study.submitter,
             study.dataset,
-            study.name,
+            study.code_name,
             study.purpose[:LISTED_PURPOSE_CHARS] + "…" * (len(study.purpose) > LISTED_PURPOSE_CHARS),
         )
         for study in studies
     ]
     columns = ["id", "state", "project", "submitter", "dataset", "code", "purpose"]
     console.print_table(columns, [[_code.visible(cell) for cell in row] for row in rows])
+    _print_reasons(studies)
 
 
 @app.command()
@@ -213,7 +212,7 @@ def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False
 
     The policy decides on them again. The study itself stays blocked.
     """
-    from edge.approvals import decisions, store
+    from edge.approvals import decisions, states, store
 
     site, policy = _open(home)
     entry = store.find(site, study)
@@ -221,65 +220,49 @@ def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False
     _print_decision(site, policy, entry, as_json=as_json)
     if not as_json:
         console.say("related studies no longer wait because of this decision")
+        related = states.related(entry, store.entries(site))
+        _print_reasons(states.describe(site, policy, related))
 
 
-def _current_entries(home: Home, policy: Policy, *, is_strict: bool = False) -> list[Entry]:
-    """Return the studies under today's files. With ``is_strict``, an invalid datasets file is an error."""
-    from edge.approvals import store
-
-    entries = store.entries(home)
-    if not any(entry.own_state(time.time()) == "approved" for entry in entries):
-        return entries
-    from edge import datasets
-    from edge.approvals import _coverage  # imports Flower and the tasks
-
-    if is_strict:
-        datasets.declared(home)
-    return _coverage.entries(home, policy)
-
-
-def _describe_state(study: StudySummary) -> str:
-    if study.state == "approved" and study.until:
-        return f"approved until {study.until[:10]}"
-    if study.unconfirmed:
-        return f"{study.state} again"
-    return f"{study.state}, held by {study.held_by[0]}" if study.held_by else study.state
+def _print_reasons(studies: Iterable[StudySummary]) -> None:
+    _print_lines(f"study {study.id}: {reason}" for study in studies for reason in study.reasons)
 
 
 def _open(option: Path | None) -> tuple[Home, Policy]:
+    from edge.egress import _pause
     from fl.policy.loader import Policy
 
     home: Home = upgraded_home_of(option)
     home.site()  # so that a mistyped --home is an error instead of an empty list
+    if pause := _pause.notice(home):
+        console.say(f"{pause} To continue: fl site resume")
     return home, Policy.from_file(home.policy)
 
 
 def _only_undecided(home: Home, policy: Policy) -> Entry:
-    from edge.approvals import store
+    from edge.approvals import states, store
 
-    undecided = list(store.pending(home))
-    if not undecided:
-        entries = _current_entries(home, policy)
-        undecided = [entry for entry in entries if entry.state(time.time()) in ("pending", "expired")]
+    undecided = [study for study in states.current(home, policy) if study.needs_decision]
+    requested = {entry.scope.digest for entry in store.pending(home)}
+    undecided = [study for study in undecided if study.digest in requested] or undecided
     if not undecided:
         hint = "if a run was just submitted, try again in a minute; fl site study list shows all studies"
         raise ConfigError("no study needs a decision", hint=hint)
     if len(undecided) > 1:
         raise ConfigError("several studies need a decision", hint="add an id from fl site study list")
-    return undecided[0]
+    return store.find(home, undecided[0].digest)
 
 
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
-    from edge.approvals import store
-    from edge.approvals._summary import headline, study_summary
+    from edge.approvals import states, store
+    from edge.approvals._summary import headline
     from edge.egress import _withheld
 
-    entry = store.find(home, entry.scope.digest)
-    facts = study_summary(entry, policy, time.time())
+    (facts,) = states.describe(home, policy, [store.find(home, entry.scope.digest)])
     if as_json:
         _print_json(facts)
     else:
-        notices = _withheld.notices(home, entry.id) if entry.is_blocked else []
+        notices = _withheld.notices(home, entry.id) if facts.state in ("rejected", "revoked") else []
         _print_lines([headline(facts), *notices])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from edge.egress.state import Entry
 from edge.egress.summary import MAX_EVENTS
 
-_KEYS = ("seq", "time", "study", "project", "user", "accepted_risk")
+_KEYS = ("seq", "time", "study", "project", "user", "accepted_risk", "risks")
 
 
 class Approvals:

@@ -32,6 +32,18 @@ def since_s(home: Home) -> float | None:
         return None
 
 
+def notice(home: Home) -> str:
+    """``describe`` the pause; empty without one."""
+    began_s = since_s(home)
+    return "" if began_s is None else describe(began_s)
+
+
+def describe(began_s: float) -> str:
+    """Return the sentence with which every page, command and report states a pause."""
+    minute = time.strftime("%Y-%m-%d %H:%M", time.gmtime(began_s))
+    return f"This site is paused: it has answered no study since {minute} UTC."
+
+
 def last_ns(home: Home) -> int:
     """Identify the latest pause that has ended; 0 without one."""
     try:

@@ -9,7 +9,7 @@ import itertools
 import json
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from edge.egress import _withheld, ledgers
@@ -153,7 +153,7 @@ def record_decision(
     study_id: str = "",
     protection: str = "",
     settings: Iterable[str] = (),
-    accepted_risk: bool = False,
+    risks: Sequence[str] = (),
     by: str = "",
 ) -> None:
     """Log the owner's decision on a study. Call this before the decision takes effect.
@@ -170,7 +170,7 @@ def record_decision(
         study_id: The study's ID.
         protection: The weakest protection that the decision covers, in words.
         settings: Everything else that it is bound to, each as ``key = value``.
-        accepted_risk: Whether the owner approved with ``--accept-risk``.
+        risks: The review's sentence on each risk that the owner accepted.
         by: Who decided; by default the operating system's user.
 
     Raises:
@@ -186,7 +186,7 @@ def record_decision(
         "required_protection": _text(protection, MAX_PURPOSE_CHARS),
         **_describe_lists(settings=settings),
         "until": _text(until),
-        **({"accepted_risk": True} if accepted_risk else {}),
+        **({"accepted_risk": True, **_describe_lists(risks=risks)} if risks else {}),
         **describe_owner(reason),
     }
     if by:

@@ -22,7 +22,7 @@ CSV_COLUMNS = (
     *("seq", "time", "event", "outcome", "project", "submitter", "run", "run_id", "round", "purpose", "request", "app"),
     *("builtin", "dataset", "columns", "more_columns", "rows", "bytes", "protection", "verified", "claimed_protection"),
     *("epsilon", "epsilon_total", "refusal", "error", "user", "reason", "until", "details", "damaged", "check"),
-    *("study", "approval", "selections", "figures", "settings", "required_protection", "accepted_risk"),
+    *("study", "approval", "selections", "figures", "settings", "required_protection", "accepted_risk", "risks"),
 )
 TABLE_COLUMNS = ("time (UTC)", "project", "run", "request", "dataset", "rows", "size", "protection", "ε", "details")
 MAX_DETAILS_CHARS = 160
@@ -120,6 +120,7 @@ def as_csv(entries: Iterable[Entry]) -> Iterator[str]:
     """Yield a CSV file in parts, with text escaped that a spreadsheet would take for a formula."""
     from fl.report.csv_format import table_csv
 
+    yield "\N{BYTE ORDER MARK}"  # without it, Excel does not read the file as UTF-8
     rows = itertools.chain([list(CSV_COLUMNS)], map(_csv_row, entries))
     while batch := list(itertools.islice(rows, _BATCH)):
         yield table_csv(batch[0], batch[1:])
@@ -158,10 +159,7 @@ def describe(entry: Entry) -> str:
         case "reply":
             return _describe_reply(entry)
         case "decision":
-            until = f" until {entry['until']}" if entry.get("until") else ""
-            study = f"study {entry['study']} " if entry.get("study") else ""
-            risk = ", accepting the risk that it can set apart few people" if entry.get("accepted_risk") else ""
-            return f"{study}{entry.get('outcome', '')} by {user}{until}{risk}" + (f": {reason}" if reason else "")
+            return _describe_decision(entry)
         case "withheld":
             return _withheld.describe(entry)
         case "console_user":
@@ -181,6 +179,17 @@ def describe(entry: Entry) -> str:
         case "start":
             return "the log was created"
     return str(reason)
+
+
+def _describe_decision(entry: Entry) -> str:
+    study = f"study {entry['study']} " if entry.get("study") else ""
+    until = f" until {entry['until']}" if entry.get("until") else ""
+    text = f"{study}{entry.get('outcome', '')} by {entry.get('user', '')}{until}"
+    if entry.get("risks"):
+        text += f", accepting: {' '.join(_texts(entry, 'risks'))}"
+    elif entry.get("accepted_risk"):  # an entry without ``risks`` keeps the text of the reports that quote it
+        text += ", accepting the risk that it can set apart few people"
+    return f"{text}: {entry['reason']}" if entry.get("reason") else text
 
 
 def _describe_reply(entry: Entry) -> str:
@@ -218,7 +227,7 @@ def _texts(entry: Entry, key: str = "texts") -> list[str]:
 
 def _csv_row(entry: Entry) -> list[str]:
     values = {**entry, "columns": " | ".join(map(str, entry.get("columns", ())))}
-    values |= {key: " | ".join(_texts(entry, key)) for key in ("selections", "figures", "settings")}
+    values |= {key: " | ".join(_texts(entry, key)) for key in ("selections", "figures", "settings", "risks")}
     values["details"] = " | ".join(_texts(entry)) if entry["event"] == "reply" else describe(entry)
     cells = ["" if (value := values.get(key)) is None else str(value).strip() for key in CSV_COLUMNS]
     # A spreadsheet that separates cells with semicolons would start a cell at a formula after one.

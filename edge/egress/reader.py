@@ -32,10 +32,13 @@ MAX_FINDINGS = 200
 
 _BLOCK_BYTES = 1 << 16
 _SEQ = re.compile(rb'\{"seq":(\d{1,18}),')
+_DECISION = b'"event":"decision"'
+"""No text in an entry matches this, because JSON escapes its quotes."""
 _TYPES: dict[str, type | tuple[type, ...]] = {
     **dict.fromkeys(("seq", "bytes", "reply", "format", "more_columns", "more_texts"), int),
     **dict.fromkeys(("rows", "round", "epsilon", "epsilon_total"), (int, float, type(None))),
     **dict.fromkeys(("columns", "findings", "texts", "figures", "selections", "settings", "drift", "analyses"), list),
+    "risks": list,
     **dict.fromkeys(("more_figures", "more_selections", "more_settings"), int),
     **dict.fromkeys(("study", "approval", "required_protection"), str),
     **dict.fromkeys(("state", "files"), dict),
@@ -115,6 +118,17 @@ class Reader:
                         later = line
                     if later is not None and (entry := _parse(later, "")):
                         yield entry
+
+    def decisions(self) -> Iterator[Entry]:
+        """Yield the owner's decisions, oldest first. Each is verified against the line before it."""
+        with _reading():
+            for number in self._sizes:
+                with self._path(number).open("rb") as file:
+                    previous = b""
+                    while line := file.readline(MAX_LINE_BYTES):
+                        if _DECISION in line and (entry := _parse(line[:-1], _stored_check(previous[:-1]))):
+                            yield entry
+                        previous = line
 
     def is_end_intact(self) -> bool:
         """Return whether the log ends where its head says, without reading it."""

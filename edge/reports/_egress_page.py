@@ -9,13 +9,14 @@ import contextlib
 import dataclasses
 import datetime
 import functools
+from collections.abc import Mapping
 from typing import Any
 
 import jinja2
 from markupsafe import Markup
 
 from edge import datasets
-from edge.egress import _withheld, ledger_guard, summary
+from edge.egress import _pause, _withheld, ledger_guard, summary
 from edge.egress._approvals import Approvals
 from edge.egress._study_filter import is_selected
 from edge.egress.export import Selection, describe
@@ -72,9 +73,17 @@ class Report:
 
 
 def render(
-    home: Home, period: Selection, progress: Progress | None = None, *, study_id: str = "", in_console: bool = False
+    home: Home,
+    period: Selection,
+    progress: Progress | None = None,
+    *,
+    study_id: str = "",
+    in_console: bool = False,
+    states: Mapping[str, str] | None = None,
 ) -> Report:
     """Verify the whole log, and render a self-contained page; with ``in_console``, only the sections about the log.
+
+    ``states`` describes each study's state today, by its id.
 
     Raises:
         StorageError: If the log cannot be read.
@@ -104,6 +113,8 @@ def render(
         reader=reader,
         overview=overview,
         approvals=approvals,
+        states=states or {},
+        pause=_pause.notice(home),
         discloses=DISCLOSES,
         rollback=ledger_guard.rollback(home),
         budgets=[_budget(home, name, has_gap=bool(reader.open_findings)) for name in privacy.populations(home)],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 from edge.egress.export import Selection
@@ -13,7 +14,14 @@ from fl.errors import ConfigError
 from fl.system.files import write_atomic
 
 
-def write(home: Home, out: Path, period: Selection, progress: Progress | None = None) -> list[Finding]:
+def write(
+    home: Home,
+    out: Path,
+    period: Selection,
+    progress: Progress | None = None,
+    *,
+    states: Mapping[str, str] | None = None,
+) -> list[Finding]:
     """Write the report on a period, and return the log's open findings. The whole log is verified.
 
     Raises:
@@ -25,6 +33,6 @@ def write(home: Home, out: Path, period: Selection, progress: Progress | None = 
             f"--out is {out}, must be a file in an existing directory other than {home.egress}",
             hint="--out site-report.html",
         )
-    report = _egress_page.render(home, period, progress)
+    report = _egress_page.render(home, period, progress, states=states)
     write_atomic(out, report.html.encode(errors="replace"), mode=0o600)
     return report.open_findings

@@ -15,13 +15,14 @@ from edge._console import app
 from edge.approvals import store
 from edge.home import Home, _ConsoleSettings
 from edge.spool import studies
+from fl.config._project import manifest, script
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
 from fl.protocol.operations import Ping
 from fl.protocol.release import Release
 from fl.protocol.study import Study
-from tests.support.approvals import a_request
+from tests.support.approvals import a_request, task_bundle
 from tests.support.egress import make_home
 
 EXAMPLE = Path(__file__).parents[2] / "examples/study"
@@ -64,6 +65,31 @@ def submit_tutorial(home: Home) -> store.Entry:
     claims = {"run": "surgery-1", "project": "outcomes", "purpose": purpose}
     ping = Ping().request(round=0, attempt=1, seed=1)
     return submit(home, request=ping, task=tables["task"], tables=tables, **claims)
+
+
+SCRIPT = """import argparse
+import pandas as pd
+import torch
+import fedfleet_script as fed
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--data")
+parser.add_argument("--epochs", type=int)
+options = parser.parse_args()
+table = pd.read_csv(options.data + "/patients.csv")
+features = torch.tensor(table[["age", "bmi"]].values).float()
+model = torch.nn.Linear(2, 1)
+for epoch in fed.epochs(model, options.epochs):
+    model(features).square().mean().backward()
+"""
+LEAKING_SCRIPT = SCRIPT + "print(table.to_dict())\n"
+
+
+def script_request(source):
+    """Return the ``task`` and the ``bundle`` of a request that runs ``train.py``."""
+    task = script.normalised({"name": "train.py", "arguments": "--data {data} --epochs {epochs}"})
+    project = manifest.Manifest(files=("train.py",), script=script.as_table(task["name"], script.command_of(task)))
+    return {"task": task, "bundle": task_bundle({"train.py": source.encode(), manifest.FILE: project.encode()})}
 
 
 def reply(home, study_id, study, *, protection="masked", **fields):

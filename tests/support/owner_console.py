@@ -1,7 +1,9 @@
 """Runs an owner's console on loopback, and fills in its forms as a browser does."""
 
+import asyncio
 import contextlib
 import html
+import pickle
 import re
 import threading
 
@@ -14,9 +16,9 @@ from fl.system.ports import free_port
 
 
 @contextlib.contextmanager
-def running(home, **settings):
+def running(home, address="", **settings):
     """Yield a console with its ``url`` and its application's ``state``."""
-    address = f"127.0.0.1:{free_port(reserve=True)}"
+    address = address or f"127.0.0.1:{free_port(reserve=True)}"
     console = Console(home, _ConsoleSettings(address=address, **settings))
     console.url = f"{'https' if 'tls_cert' in settings else 'http'}://{address}"
     console.state = console.config.app.state
@@ -27,6 +29,12 @@ def running(home, **settings):
     finally:
         console.should_exit = True
         thread.join()
+
+
+async def run_in_thread(job):
+    """Stands for ``worker._run`` in the required tier, where a process for each page is too slow."""
+    function, arguments = pickle.loads(job)
+    return await asyncio.to_thread(function, *arguments)
 
 
 def client(url, verify=False):

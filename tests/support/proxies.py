@@ -277,5 +277,37 @@ class HAProxy(_Server):
         return [shutil.which("haproxy", path=SEARCH_PATH), "-db", "-f", f"{self.directory}/haproxy.cfg"]
 
 
+class ReverseProxy(_Server):
+    """HAProxy as an HTTP reverse proxy that terminates TLS, and passes the browser's ``Host`` header on.
+
+    Args:
+        backend: The server behind it, ``address:port``.
+        certificate: A PEM file with the private key and the certificate.
+    """
+
+    def __init__(self, backend, certificate):
+        super().__init__("127.0.0.1", 0, "")
+        self._backend = backend
+        self._certificate = certificate
+
+    def _configure(self):
+        lines = [
+            "global",
+            "  maxconn 200",
+            "  nbthread 1",
+            "defaults",
+            "  mode http",
+            "  option forwardfor",
+            "  timeout connect 10s",
+            "  timeout client 10m",
+            "  timeout server 10m",
+            "listen web",
+            f"  bind {self.address} ssl crt {self._certificate} alpn h2,http/1.1",
+            f"  server backend {self._backend}",
+        ]
+        (self.directory / "haproxy.cfg").write_text("\n".join(lines) + "\n")
+        return [shutil.which("haproxy", path=SEARCH_PATH), "-db", "-f", f"{self.directory}/haproxy.cfg"]
+
+
 def _run(*argv, stdin=None):
     return subprocess.run(argv, input=stdin, check=True, capture_output=True, encoding="utf-8").stdout

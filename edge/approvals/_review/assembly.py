@@ -5,17 +5,16 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge import datasets
-from edge.approvals import _code, _coverage, _gaps, _people, app_masks
+from edge.approvals import _code, _coverage, _gaps, _people, app_masks, reasons, states
 from edge.approvals._people import People
 from edge.approvals._quoting import quote
 from edge.approvals._review import code, counts, execution, history, plan, refusals, study
 from edge.approvals._review.model import Review, Section, Statement, warning
-from edge.approvals._summary import StudySummary, study_summary
+from edge.approvals._summary import StudySummary
 from edge.approvals.store import Entry
 from edge.home import Home
 from fl.errors import FLError, RefusedError
@@ -59,10 +58,14 @@ def build(
     """
     scope = entry.scope
     need = _coverage.of_study(home, policy, entry)
-    entry = _coverage.refreshed(home, policy, entry, need)
+    assessments = states.assess(home, policy, states.to_assess(home, [entry]))
+    (summary,) = states.summaries(home, policy, [entry], assessments)
+    entry = entry.assessed(assessments.get(scope.digest))
     earlier = history.related(home, entry)
-    summary = study_summary(entry, policy, time.time())
-    files = _code.code(home, entry, policy) if scope.app else None
+    approved = _code.last_approved(home, entry, policy.apps.digests) if scope.app else None
+    blocked = next((other.entry for other in earlier if other.resemblance), None)
+    files = _code.code(home, entry, approved, blocked) if scope.app else None
+    own_decisions = history.own_decisions(home, entry)
     people = _people.count(home, policy, entry)
     if hides_values:
         people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
@@ -94,8 +97,9 @@ def build(
         files["requirements"] = dataclasses.asdict(requirements)
         appendices.append(code.requirements(files["requirements"]))
     if files:
-        blocked = next((other.id for other in earlier if other.is_blocked and other.scope.app == scope.app), "")
-        appendices.append(code.section(files, blocked=blocked))
+        approved_name = history.name_of_base(approved, policy) if approved else ""
+        blocked_name = history.name_of_base(blocked, policy) if blocked else ""
+        appendices.append(code.section(files, approved=approved_name, blocked=blocked_name))
     appendices.append(study.details(summary))
 
     def sections(*, is_printable: bool) -> list[Section]:
@@ -110,13 +114,11 @@ def build(
             *counts.refusals(people, is_printable=is_printable),
         ]
         findings += [warning(risk.sentence) for risk in people.risks]
-        if _gaps.UNMASKED in need.items:
-            findings.append(Statement("Its results are not masked, so the centre reads this site's own."))
+        if _gaps.UNMASKED in need.items and reasons.UNMASKED not in summary.reasons:
+            findings.append(Statement(reasons.UNMASKED))
         findings.append(_conclusion(findings, body, people, earlier))
-        if entry.decision and entry.decision.by:
-            findings.insert(0, Statement(entry.decision.by, f"Last {entry.decision.verdict} by"))
         start = [history.decisions(entry, earlier, policy)] if earlier else []
-        return [*start, study.overview(summary, findings), *body]
+        return [*start, study.overview(summary, findings), *own_decisions, *body]
 
     return Review(
         summary=summary,
@@ -152,19 +154,19 @@ def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary, data
 
 
 def _conclusion(
-    findings: Sequence[Statement], body: Sequence[Section], people: People, earlier: Sequence[Entry]
+    findings: Sequence[Statement], body: Sequence[Section], people: People, earlier: Sequence[history.Earlier]
 ) -> Statement:
     further = sum(statement.is_warning for section in body for statement in section.statements)
     if further:
         return Statement(f"The sections below have {counted(further, 'warning')}. {_COVERAGE}")
-    if findings or any(other.is_blocked for other in earlier):
+    if findings or any(other.entry.is_blocked for other in earlier):
         return Statement(_COVERAGE)
     if any(count.not_counted for count in people.counts):
         return Statement(f"This site could not check everything that may set people apart. {_COVERAGE}")
     return Statement(f"This site's checks gave no warning. {_COVERAGE}")
 
 
-def _fingerprint(entry: Entry, people: People, need: _coverage.Need, earlier: Sequence[Entry]) -> str:
+def _fingerprint(entry: Entry, people: People, need: _coverage.Need, earlier: Sequence[history.Earlier]) -> str:
     """Covers which groups are small, because accepting one does not accept another of the same kind of risk."""
     risks = sorted(risk.kind for risk in people.risks)
     flagged = []
@@ -173,6 +175,6 @@ def _fingerprint(entry: Entry, people: People, need: _coverage.Need, earlier: Se
             small_groups = sorted(name for name, size in count.groups.items() if size < people.min_cell)
             flagged.append((count.analysis, count.subgroup, count.what, small_groups))
     flagged.sort()
-    blocked = [other.id for other in earlier if other.is_blocked]
+    blocked = [other.entry.id for other in earlier if other.entry.is_blocked]
     shown = [entry.scope.digest, entry.study.submitter, risks, flagged, need.coverage.digest, blocked]
     return hashlib.sha256(json.dumps(shown).encode()).hexdigest()

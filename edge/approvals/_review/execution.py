@@ -15,6 +15,13 @@ from fl.errors import ConfigError
 from fl.flower import _app_settings, signing
 from fl.policy.loader import Policy
 
+_PLACEHOLDERS = {
+    "data": "the folder with this dataset's files",
+    "work": "the folder in which the script keeps files during the run",
+    "site": "this site's name",
+    "epochs": "the number of passes over the data in the whole run, which each run chooses",
+}
+
 
 def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_app: bool) -> list[Section]:
     """Return the section for a bundle. The site refuses a bundle that is invalid."""
@@ -34,6 +41,8 @@ def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_a
 
 def _about_script(command: script.Command, site: SiteFile) -> Iterator[Statement]:
     yield Statement("The code is a script. A different command needs a new approval.")
+    for name in sorted(command.placeholders):
+        yield Statement(f"In the command, {{{name}}} stands for {_PLACEHOLDERS[name]}.")
     environment = "that of this site's tasks"
     if name := command.environment:
         interpreter = site.environments.get(name, "not in site.toml, so only a task image can supply it")
@@ -61,6 +70,6 @@ def _about_work_directory(site: SiteFile) -> Statement:
         return warning("The code needs a work directory. This site refuses it until work_mib is set in site.toml.")
     return Statement(
         f"The code keeps up to {site.work_mib:,} MiB of files here for each run, which may contain records. They are "
-        "deleted when the run ends, the data changes, or you withdraw access.",
+        "deleted when the run ends, the data changes, or the owner withdraws access.",
         "Work directory",
     )

@@ -9,7 +9,7 @@ from edge.approvals._quoting import quote
 from edge.approvals._review.model import Section, Statement, origin_of, quote_all, warning
 from edge.approvals._summary import StudySummary
 from fl.analyses._study import MAX_PARTS
-from fl.config._task_specs import spec_of, tables_of
+from fl.config._task_specs import kinds_in, spec_of, tables_of
 from fl.data._formula import expanded
 from fl.report.analysis._sentences import option_sentences
 
@@ -24,6 +24,11 @@ _OPTIONS = {
     "classes": "The outcome's classes are {}.",
     "base": "It starts from the model {}.",
 }
+_ANY_USE = (
+    "A run of this study may only describe the data, or also train a model. The site cannot tell in advance, so an "
+    "approval permits all of the following."
+)
+"""A query has the same scope as the training that it prepares."""
 _RECODINGS = {"value_map": "Values are merged or renamed", "missing_values": "Some values are treated as missing"}
 
 
@@ -44,11 +49,13 @@ def selections(table: Table) -> Iterator[str]:
 def _statements(summary: StudySummary) -> Iterator[Statement]:
     if summary.kind != "built-in task":
         yield Statement(
-            f"The researcher's own program, the {summary.kind} {quote(summary.name)}, runs on the data. This site "
-            "cannot tell what it computes, so have a programmer read the code below."
+            f"The researcher's own program, the {summary.code_kind} {quote(summary.code_name)}, runs on the data. "
+            "This site cannot tell what it computes, so have a programmer read the code below."
         )
         return
     tables = tables_of(summary.settings)
+    if not kinds_in(summary.settings):
+        yield Statement(_ANY_USE)
     for table in tables[:MAX_PARTS]:
         own = {key: value for key, value in table.items() if value is not summary.settings.get(key)}
         sentences = [*_analysis(table), *selections(own)]

@@ -47,7 +47,7 @@ _APP_MASKS = {
     Masks.NONE: "No. The centre reads this site's own results.",
 }
 _STATES = {
-    "pending": "This study waits for your decision.",
+    "pending": "This study needs the owner's decision.",
     "allowed": "This site's policy allows this study without an approval.",
     "refused": "This site refused this study, because its policy does not allow the code or the base model.",
     "approved": "This study was approved on {decided}, until {until}.",
@@ -67,6 +67,7 @@ def overview(summary: StudySummary, findings: Sequence[Statement] = ()) -> Secti
     else:
         sentences.append(f"It was first requested on {first}, and last on {last}.")
     statements = [Statement(" ".join(sentences))]
+    statements += map(Statement, summary.reasons)
     if summary.reason:
         statements.append(Statement(summary.reason, "Reason"))
     legend = Statement("Text in «these marks» or behind a vertical line can contain the centre's words.")
@@ -226,7 +227,8 @@ def unbound(entry: Entry) -> Section:
 
 def details(summary: StudySummary) -> Section:
     """Return the exact values that an approval binds."""
-    statements = [Statement(summary.digest, "Study digest"), Statement(f"{summary.kind} {quote(summary.name)}", "Code")]
+    code = f"{summary.code_kind} {quote(summary.code_name)}"
+    statements = [Statement(summary.digest, "Study digest"), Statement(code, "Code")]
     for label, text in (("Code digest", summary.app), ("Protection", summary.protection), ("Sends", summary.discloses)):
         if text:
             statements.append(Statement(text, label))

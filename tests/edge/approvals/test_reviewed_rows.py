@@ -7,7 +7,7 @@ import types
 import pytest
 
 from edge.admission import admit
-from edge.approvals import _coverage, _people, decisions, store
+from edge.approvals import _coverage, _people, decisions, states, store
 from edge.approvals._summary import study_summary
 from fl.data import _row_rule
 from fl.errors import ConfigError, NotNowError, RefusedError
@@ -106,7 +106,7 @@ def test_an_approval_under_the_old_rule_keeps_its_record_and_must_be_confirmed(h
     entry = stored_by_0_3_0(home, "approved")
     policy = Policy.from_file(home.policy)
     decision = store.read_decision(home, entry.scope)
-    (listed,) = _coverage.entries(home, policy)
+    (listed,) = states.current(home, policy)
     assert listed.unconfirmed == ("the fit also uses rows without lab or rx, where the formula's terms are defined",)
     assert submit(home, GLM).id == entry.id
     assert [pending.id for pending in store.pending(home)] == [entry.id]

@@ -9,7 +9,9 @@ import pytest
 from edge import datasets
 from edge._console import egress, users
 from edge.approvals import decisions
+from edge.egress import _pause
 from fl.policy.loader import Policy, sign
+from fl.protocol.study import Study
 from fl.secagg.identity import Identity
 from tests.support import console_seeds as seeds
 from tests.support.approvals import task_bundle
@@ -67,7 +69,7 @@ def check(page, name, path="", status=200):
             page.screenshot(path=Path(folder, f"{variant}.png"), full_page=True)
         assert is_as_wide_as_the_screen(page), variant
         assert serious(page) == [], variant
-    assert page.locator("img, script").count() == 0, name
+    assert page.locator("img, script:not([src='/static/forms.js'])").count() == 0, name
     html = page.content()
     assert not any(text in html for text in ("\u202e", "\u2066", seeds.RECORD)), name
     return page.inner_text("main")
@@ -114,6 +116,68 @@ def test_markup_and_bidirectional_characters_stay_text(home, page):
     paths |= {"decision": f"/studies/{code.id}/decision", "activity": "/activity"}
     for name, path in (paths | {"privacy": "/privacy", "egress": "/egress"}).items():
         assert "<img src=x" in check(page, f"markup-{name}", path)
+
+
+def test_a_rejected_script_returns_and_its_hold_is_lifted(home, page):
+    policy = Policy.from_file(home.policy)
+    approved = seeds.submit(home, **seeds.script_request(seeds.SCRIPT), purpose="Predict complications")
+    decisions.approve(home, policy, approved, "2099-01-01", accept_risk=True)
+    rejected = seeds.submit(home, **seeds.script_request(seeds.LEAKING_SCRIPT), purpose="Debug the model")
+    page.goto(f"/studies/{rejected.id}")
+    page.get_by_label("Reason").fill("It prints the records")
+    with page.expect_navigation():
+        page.get_by_role("button", name="Reject").dblclick()
+    assert "Rejected by Dana Weber" in check(page, "rejected")
+    edited = seeds.script_request(seeds.LEAKING_SCRIPT + "# tidied \U0001f469\u200d\u2695\ufe0f\n")
+    returned = seeds.submit(home, **edited, purpose="Debug the new model")
+    text = check(page, "returned", f"/studies/{returned.id}")
+    assert "It prints the records" in page.locator("section.review").first.inner_text()
+    assert "\U0001f469\u200d\u2695\ufe0f" in text
+    assert "__main__" not in text.partition("Custom code\n")[0]
+    copy = seeds.submit(home, **seeds.script_request(seeds.LEAKING_SCRIPT), purpose="Something else")
+    text = check(page, "held", f"/studies/{copy.id}/decision")
+    assert "code that the policy does not list" in text
+    assert "on hold" in text
+    page.get_by_role("link", name=f"study {rejected.id}").click()
+    press(page, "Lift the hold")
+    assert "The hold on related studies was lifted" in check(page, "lifted")
+    assert "code that the policy does not list" in page.inner_text("#related")
+    assert "on hold" not in page.inner_text("#related")
+    check(page, "reasons", "/")
+
+
+def test_a_pause_after_the_session_has_ended_and_from_an_outdated_page(home, page):
+    entry = seeds.submit_tutorial(home)
+    page.goto("/activity")
+    page.context.clear_cookies()
+    press(page, "Pause the site")
+    sign_in(page, users.add(home, "Ola"))
+    assert "Your session had ended" in check(page, "restored")
+    assert _pause.since_s(home) is None
+    press(page, "Pause the site")
+    assert "This site is paused" in check(page, "paused-activity")
+    assert "This site is paused" in check(page, "paused-studies", "/")
+    page.goto(f"/studies/{entry.id}/decision")
+    decisions.reject(home, Policy.from_file(home.policy), entry, "no ethics vote", by="Kari")
+    page.get_by_label("Reason").fill("mine")
+    press(page, "Reject")
+    assert "Rejected by Kari" in check(page, "stale")
+
+
+def test_a_slow_download_ends_on_a_page_that_keeps_the_filter(home, page, monkeypatch):
+    seeds.reply(home, "aa11", Study(purpose="First question"))
+    page.context.clear_cookies()
+    page.goto("/egress?since=2026-01-01&until=2999-01-01&study=aa11")
+    sign_in(page, users.add(home, "Aud", read_only=True))
+    monkeypatch.setattr(egress, "WAIT_S", 0)
+    with page.expect_download() as download:
+        page.get_by_role("link", name="Download the report").click()
+    assert download.value.suggested_filename == "berlin-report-2026-01-01-to-2999-01-01-study-aa11.html"
+    assert "The report is ready" in check(page, "ready")
+    monkeypatch.setattr(egress, "WAIT_S", 600)
+    page.get_by_role("link", name="Back to What left").click()
+    assert page.get_by_label("First day").input_value() == "2026-01-01"
+    assert page.get_by_role("combobox").input_value() == "aa11"
 
 
 def test_a_site_that_requires_signatures(home, page):

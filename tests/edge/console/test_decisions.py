@@ -58,6 +58,10 @@ def waiting(home, **options):
     return f"/studies/{store.entries(home)[0].id}"
 
 
+def open_again(http, refusal):
+    return http.get(re.search(r'href="([^"]*)">Open the page again', refusal.text)[1])
+
+
 def add_row(home, row):
     with (home.path.parent / "heart" / "t.csv").open("a") as file:
         file.write(row + "\n")
@@ -92,6 +96,8 @@ def test_a_risk_that_appears_after_the_review_must_be_read_and_accepted(home, ht
     add_row(home, "x,97,1")
     page = submit_form(http, page, "approve", **{"risk-0": "accepted"})
     assert page.status_code == 409
+    assert "sets apart fewer than 5 people" in page.text
+    page = open_again(http, page)
     assert submit_form(http, page, "approve").status_code == 400
     assert logged(home) == []
     add_row(home, "y,55,1")  # changes no risk
@@ -116,9 +122,13 @@ def test_only_one_of_several_simultaneous_decisions_applies(home):
     policy = Policy.from_file(home.policy)
     together = threading.Barrier(4)
 
+    def require_undecided(stored):
+        if stored.decision:
+            raise _binding.ChangedError("already decided")
+
     def reject(name):
         together.wait()
-        decisions.reject(home, policy, entry, "no", by=name, shown=_binding.stamp(entry))
+        decisions.reject(home, policy, entry, "no", by=name, check=require_undecided)
 
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         attempts = [pool.submit(reject, name) for name in "abcd"]
@@ -198,7 +208,7 @@ def test_a_restriction_outdates_an_open_review_and_then_the_approval(home, http)
     home.datasets.write_text(home.datasets.read_text() + 'columns = ["age"]\n')
     page = submit_form(http, page, "approve")
     assert page.status_code == 409
-    submit_form(http, page, "approve").raise_for_status()
+    submit_form(http, open_again(http, page), "approve").raise_for_status()
     assert section_of(http, path) == "permitted"
     home.datasets.write_text(home.datasets.read_text() + 'projects = ["cardio"]\n')
     assert section_of(http, path) == "undecided"
@@ -221,7 +231,9 @@ def test_an_owner_settles_a_removed_dataset(home, http):
     decisions.approve(home, Policy.from_file(home.policy), earlier, "2999-01-01", accept_risk=True)
     page = sign_in(http, home, path=waiting(home))
     assert "risk-0" in page.text
-    assert "risk-0" not in submit_form(http, page, "settle").raise_for_status().text
+    page = submit_form(http, page, "settle").raise_for_status()
+    assert "risk-0" not in page.text
+    assert "The removed dataset old is settled" in page.text
 
 
 def test_a_study_is_titled_by_its_purpose_and_waits_only_while_a_run_does(home, http):

@@ -3,7 +3,6 @@
 import asyncio
 import csv
 import io
-import pickle
 import threading
 
 import pytest
@@ -18,6 +17,7 @@ from fl.protocol.study import Study
 from tests.support import console_seeds as seeds
 from tests.support.egress import charge, send, send_private
 from tests.support.html_page import Page
+from tests.support.owner_console import run_in_thread
 from tests.support.policies import UNCONFINED, merged
 
 ORIGIN = "http://127.0.0.1:8600"
@@ -27,11 +27,6 @@ PRIVATE = "version = 2\n[privacy]\nrequired = true\nepsilon = 4.0\n"
 @pytest.fixture
 def home(tmp_path):
     return seeds.hospital(tmp_path)
-
-
-async def run_in_thread(job):
-    function, arguments = pickle.loads(job)
-    return await asyncio.to_thread(function, *arguments)
 
 
 @pytest.fixture
@@ -55,7 +50,7 @@ def read(client):
 
 
 def csv_rows(client, query=""):
-    return list(csv.DictReader(io.StringIO(client.get(f"/egress/log.csv?{query}").text)))
+    return list(csv.DictReader(io.StringIO(client.get(f"/egress/log.csv?{query}").content.decode("utf-8-sig"))))
 
 
 def test_a_new_site_explains_each_empty_page(home, read):
@@ -159,6 +154,15 @@ def test_the_report_and_its_downloads_select_a_period_and_a_study(home, client, 
     (row,) = [row for row in csv_rows(client, "study=bb22") if row["event"] == "reply"]
     day = row["time"][:10]
     assert "Second question" in read(f"/egress?since={day}&until={day}")
+
+
+def test_a_files_name_has_the_site_the_period_and_the_study(client):
+    query = "since=2026-01-01&until=2026-03-31&study=aa11"
+    for path, name in {
+        "report.html": "berlin-report-2026-01-01-to-2026-03-31-study-aa11.html",
+        "log.csv": "berlin-log-2026-01-01-to-2026-03-31-study-aa11.csv",
+    }.items():
+        assert client.get(f"/egress/{path}?{query}").headers["content-disposition"] == f'attachment; filename="{name}"'
 
 
 def test_an_invalid_choice_is_explained(read):

@@ -1,5 +1,6 @@
 """``fl site log`` and ``fl site report``."""
 
+import codecs
 import csv
 import io
 import json
@@ -93,7 +94,9 @@ def test_a_complete_json_lines_export_is_the_log_itself(fl, home):
 def test_the_csv_export_has_no_formulas(fl, home):
     for text in ("=1+1", "  @SUM(A1)", "-2,+3", 'a;=cmd|" /c calc"'):
         send(home, purpose=text)
-    rows = list(csv.DictReader(io.StringIO(fl("log", "--format", "csv").out)))
+    exported = fl("log", "--format", "csv").out.encode()
+    assert exported.startswith(codecs.BOM_UTF8)
+    rows = list(csv.DictReader(io.StringIO(exported.decode("utf-8-sig"))))
     assert [row["purpose"] for row in rows[-4:]] == ["'=1+1", "'@SUM(A1)", "'-2,+3", 'a;\'=cmd|" /c calc"']
     assert [rows[1][key] for key in ("columns", "rows", "epsilon", "verified")] == ["age | ill", "800", "0.5", "True"]
 

@@ -6,15 +6,13 @@ from types import SimpleNamespace
 
 from edge import egress
 from edge.admission import Admission
-from edge.approvals import decisions, store
 from edge.datasets import Dataset
 from edge.egress.export import Selection, describe
 from edge.reports import egress_report
 from edge.runner._logged_study import study_id
 from fl.data.access import DataAccess
-from fl.policy.loader import Policy
 from fl.protocol.release import Release
-from tests.support.approvals import a_home, a_request
+from tests.support.approvals import a_home, a_request, task_bundle
 from tests.support.cohort_site import TRAINING, CohortSite
 from tests.support.egress import entries
 
@@ -30,13 +28,23 @@ def test_without_approvals_a_run_keeps_its_study_when_classes_are_dropped(tmp_pa
     assert len({first, other, logged("first", "abd")}) == 3
 
 
-def test_an_accepted_risk_is_logged(tmp_path, capsys):
+def test_the_log_the_csv_and_the_report_name_the_risk_that_was_accepted(tmp_path, capsys):
     site = CohortSite(tmp_path, capsys)
-    home, study = site.home, store.find(site.home, site.ask(TRAINING).id)
-    for accepts in (False, True):
-        decisions.approve(home, Policy.from_file(home.policy), study, "2999-01-01", accept_risk=accepts)
-        entry = entries(home, "decision")[-1]
-        assert (entry.get("accepted_risk", False), "accepting the risk" in describe(entry)) == (accepts, accepts)
+    site.approve(site.ask(TRAINING).id)
+    assert "accepted_risk" not in entries(site.home, "decision")[-1]  # the option was given, but there was no risk
+    study = site.approve(site.wait({"name": "mine:Task"}, bundle=task_bundle({"mine.py": b"A = 1\n"})))
+    risk = "can read the whole dataset, set apart single people and send their records"
+    assert entries(site.home, "decision")[-1]["accepted_risk"]
+    site.fl("report", "--out", tmp_path / "report.html")
+    report = (tmp_path / "report.html").read_text()
+    for text in (site.fl("log", "--format", "csv"), site.fl("study", "show", study), report.partition("Decisions")[2]):
+        assert risk in text
+        assert "set apart few people" not in text
+
+
+def test_an_entry_that_names_no_risk_keeps_its_text():
+    entry = {"event": "decision", "outcome": "approved", "user": "ada", "accepted_risk": True}
+    assert describe(entry) == "approved by ada, accepting the risk that it can set apart few people"
 
 
 def test_the_report_names_the_analyses_and_who_accepted_a_risk_before_its_period(tmp_path, monkeypatch):
@@ -45,8 +53,8 @@ def test_the_report_names_the_analyses_and_who_accepted_a_risk_before_its_period
     long_ago = SimpleNamespace(now=lambda zone: datetime.datetime.fromtimestamp(0, zone))
     with monkeypatch.context() as patch:
         patch.setattr("edge.egress.log.datetime", SimpleNamespace(datetime=long_ago, UTC=datetime.UTC))
-        for study, accepts in (("risky", True), ("idle", True), ("safe", False)):
-            egress.record_decision(home, "approved", request.study, study_id=study, accepted_risk=accepts, by="<ada>")
+        for study, risks in (("risky", ["It is risky."]), ("idle", ["It is risky."]), ("safe", [])):
+            egress.record_decision(home, "approved", request.study, study_id=study, risks=risks, by="<ada>")
     for study, kind in (("risky", "study"), ("safe", "glm")):
         release = Release(request=f"analysis {kind}", protection="masked", rows=50)
         egress.record(home, request, dataset="", release=release, bytes_sent=9, study_id=study, approval="owner")
