@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.approvals import current_run
 from edge.egress import _pause
 from edge.home import Home
 from edge.link import _upkeep
@@ -61,6 +62,8 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     warnings = policy_report.warnings(home) + _upkeep.warnings(home, now_s)
     if paused_s := _pause.since_s(home):
         status = {**status, "paused_since_s": paused_s}
+    if status.get("run_id") and current_run.find(home, status["run_id"]) is None:
+        status = {**status, "run_id": None}
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
     for image, reason in refused_images.read(home, site).items():
@@ -81,8 +84,7 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         ("waits for", status.waits_for or "nothing"),
     ]
     if status.paused_since_s:
-        paused_for = human_seconds(max(0.0, now_s - status.paused_since_s))
-        found.append(("paused", f"by its owner, {paused_for} ago; to continue: fl site resume"))
+        found.append(("paused", f"{_pause.describe(status.paused_since_s)} To continue: fl site resume"))
     if status.standby:
         found.append(
             ("standby", f"{' and '.join(crashes.NAMES.get(it, it) for it in status.standby)} stopped until needed")
