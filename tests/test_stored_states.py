@@ -73,6 +73,10 @@ def test_each_site_keeps_its_studies_privacy_loss_and_egress_log(known, tmp_path
             assert all(reason.endswith("which is not declared") for reason in study["unconfirmed"])
             assert study["state"] == "pending"
             studies[study["digest"]] = "approved"
+        allowed = {entry.scope.digest for entry in store.entries(Home(home)) if entry.own_state(0) == "allowed"}
+        for study in (study for study in listed if study["digest"] in allowed and study["state"] == "pending"):
+            assert study["reasons"] == [reasons.UNMASKED]  # its next request meets today's default for unmasked results
+            studies[study["digest"]] = "allowed"
         assert studies == site.get("studies", {})
         if "epsilon" in site:
             privacy = fl(home, "site", "privacy")

@@ -33,7 +33,7 @@ _INVISIBLE = re.compile(
 """Characters that Python considers printable, but that terminals do not draw."""
 _PICTOGRAPH = "[\u2190-\u21ff\u2300-\u23ff\u25a0-\u27bf\u2b00-\u2bff\U0001f000-\U0001faff]"
 _EMOJI = re.compile(f"({_PICTOGRAPH}\ufe0f?(?:\u200d{_PICTOGRAPH}\ufe0f?)*)")
-"""Within an emoji, the joiner and the variation selector choose the picture, and so hide nothing."""
+"""Within an emoji, the joiner and the variation selector choose the image, and so hide nothing."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

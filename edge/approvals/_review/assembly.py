@@ -114,7 +114,7 @@ def build(
             *counts.refusals(people, is_printable=is_printable),
         ]
         findings += [warning(risk.sentence) for risk in people.risks]
-        if _gaps.UNMASKED in need.items and reasons.UNMASKED not in summary.reasons:
+        if _gaps.UNMASKED in need.items:
             findings.append(Statement(reasons.UNMASKED))
         findings.append(_conclusion(findings, body, people, earlier))
         start = [history.decisions(entry, earlier, policy)] if earlier else []

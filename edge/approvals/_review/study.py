@@ -67,7 +67,7 @@ def overview(summary: StudySummary, findings: Sequence[Statement] = ()) -> Secti
     else:
         sentences.append(f"It was first requested on {first}, and last on {last}.")
     statements = [Statement(" ".join(sentences))]
-    statements += map(Statement, summary.reasons)
+    statements += [reason for reason in map(Statement, summary.reasons) if reason not in findings]
     if summary.reason:
         statements.append(Statement(summary.reason, "Reason"))
     legend = Statement("Text in «these marks» or behind a vertical line can contain the centre's words.")
