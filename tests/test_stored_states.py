@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
+from edge.approvals import reasons, store
+from edge.home import Home as SiteHome
 from fl import cli, load_state, read_journal
 from server.home import Home
 from server.views.model import models
@@ -73,9 +75,11 @@ def test_each_site_keeps_its_studies_privacy_loss_and_egress_log(known, tmp_path
             assert all(reason.endswith("which is not declared") for reason in study["unconfirmed"])
             assert study["state"] == "pending"
             studies[study["digest"]] = "approved"
-        allowed = {entry.scope.digest for entry in store.entries(Home(home)) if entry.own_state(0) == "allowed"}
+        allowed = {entry.scope.digest for entry in store.entries(SiteHome(home)) if entry.own_state(0) == "allowed"}
         for study in (study for study in listed if study["digest"] in allowed and study["state"] == "pending"):
-            assert study["reasons"] == [reasons.UNMASKED]  # its next request meets today's default for unmasked results
+            unmasked, *others = study["reasons"]  # its next request meets today's closed defaults
+            assert unmasked == reasons.UNMASKED
+            assert all(reason.endswith("the dataset does not declare.") for reason in others)
             studies[study["digest"]] = "allowed"
         assert studies == site.get("studies", {})
         if "epsilon" in site:

@@ -1,32 +1,58 @@
 """Every form of the console does what its page showed, once. The forms are found from the routes."""
 
-import concurrent.futures
-import html
-import json
-import re
-
 import pytest
 
-from edge._console import app, guard, users, worker
+from edge._console import users, worker
 from edge.approvals import decisions, store
 from edge.egress import _pause
 from edge.egress.reader import Reader
-from fl._web import forms
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
+from tests.support import form_contract
 from tests.support.approvals import a_home, a_request, ask
-from tests.support.owner_console import client, run_in_thread, running, sign_in, submit_form
+from tests.support.console_seeds import console_of
+from tests.support.forms import differences
+from tests.support.owner_console import client, run_in_thread, running
 
 pytestmark = pytest.mark.guarantee
 
 GLM = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["age"]}
-ACTIONS = [
-    route.path.rpartition("/")[2]
-    for router in app.ROUTERS
-    for route in router.routes
-    if route.methods != {"GET"} and route.path not in (guard.SIGN_IN, guard.SIGN_OUT)
-]
-TYPED = {"approve": {"until": "2998-07-06"}, "reject": {"reason": "Ærlig <no>"}, "revoke": {"reason": "Ærlig <no>"}}
+REASON = {"reason": "Ærlig <no>"}
+FORMS = {
+    "approve": ("approved", {"until": "2998-07-06"}),
+    "reject": ("rejected", REASON),
+    "revoke": ("revoked", REASON),
+    "lift": ("hold_lifted", {}),
+    "settle": ("dataset_settled", {}),
+    "pause": ("paused", {}),
+    "resume": ("resumed", {}),
+}
+"""The outcome that each form logs, and what its user types."""
+
+
+class Console:
+    """See ``form_contract.Application``."""
+
+    def __init__(self, home, browser):
+        self.home = home
+        self.browser = browser
+        self.sign_in()
+
+    def changes(self):
+        entries = Reader(self.home.egress).forward()
+        return [entry["outcome"].replace(" ", "_") for entry in entries if entry.get("user") == "Kari (console)"]
+
+    def end_session(self):
+        users.remove(self.home, "Kari")
+
+    def sign_in(self):
+        self.browser.post("/sign-in", data={"token": users.add(self.home, "Kari")})
+
+
+def case_of(name, page):
+    outcome, typed = FORMS[name]
+    action = f"/{name}" if name in ("pause", "resume") else f"{page}/{name}"
+    return form_contract.Case(page, action, outcome, typed)
 
 
 def prepare(home, action):
@@ -58,62 +84,31 @@ def home(tmp_path):
 
 
 @pytest.fixture
-def http(home, monkeypatch):
+def console(home, monkeypatch):
     monkeypatch.setattr(worker, "_run", run_in_thread)
-    with running(home) as console, client(console.url) as http:
-        yield http
+    with running(home) as server, client(server.url) as browser:
+        browser.follow_redirects = False
+        yield Console(home, browser)
 
 
-@pytest.fixture(params=ACTIONS)
-def action(request):
-    return request.param
+@pytest.fixture(params=FORMS)
+def case(request, home):
+    return case_of(request.param, prepare(home, request.param))
 
 
-@pytest.fixture
-def page(home, http, action):
-    return sign_in(http, home, path=prepare(home, action))
+def test_every_form_has_a_case(home):
+    assert form_contract.uncovered(console_of(home), [case_of(name, "/studies/abc") for name in FORMS]) == set()
 
 
-def send(http, page, action):
-    return submit_form(http, page, action, **TYPED.get(action, {}))
+def test_a_form_does_what_its_page_showed_once(console, case):
+    form_contract.check(console, case)
 
 
-def count_effects(home):
-    return sum(entry.get("user", "").endswith("(console)") for entry in Reader(home.egress).forward())
-
-
-def test_every_repetition_gets_the_first_answer(home, http, page, action):
-    with concurrent.futures.ThreadPoolExecutor(2) as pool:
-        answers = list(pool.map(lambda _: send(http, page, action), range(2)))
-    answers.append(send(http, page, action))
-    assert [answer.status_code for answer in answers] == [200] * 3
-    assert len({answer.url for answer in answers}) == 1
-    assert count_effects(home) == 1
-
-
-def test_an_outdated_page_is_refused_with_what_has_changed(home, http, page, action):
-    send(http, http.get(page.url), action).raise_for_status()
-    refusal = send(http, page, action)
+def test_a_second_tab_is_refused_with_what_the_first_has_changed(console, case):
+    first = case.open(console)
+    second = case.open(console)
+    assert first.send(console.browser).status_code == 303
+    refusal = second.send(console.browser)
     assert refusal.status_code == 409
-    shown, current = re.search(r'<th scope="row">.*?</th><td>(.*?)</td><td>(.*?)</td>', refusal.text).groups()
-    assert shown != current
-    assert count_effects(home) == 1
-
-
-def test_after_an_ended_session_the_page_has_the_input_and_nothing_is_replayed(home, http, page, action):
-    users.remove(home, "Kari")
-    sign_in_page = send(http, page, action)
-    restored = submit_form(http, sign_in_page, "sign-in", token=users.add(home, "Ola"))
-    assert restored.url == page.url
-    assert "as you left it" in restored.text
-    for value in TYPED.get(action, {}).values():
-        assert f'value="{html.escape(value)}"' in restored.text
-    assert count_effects(home) == 0
-    send(http, restored, action).raise_for_status()
-    assert count_effects(home) == 1
-
-
-def test_a_form_without_its_key_or_its_state_does_nothing(home, http, page, action):
-    for field, value, status in ((forms.KEY, "", 400), (forms.SHOWN, "[", 400), (forms.SHOWN, json.dumps({}), 409)):
-        assert submit_form(http, page, action, **TYPED.get(action, {}), **{field: value}).status_code == status
-    assert count_effects(home) == 0
+    assert differences(refusal.text)
+    assert console.changes() == [case.changes]
