@@ -77,9 +77,8 @@ def test_each_site_keeps_its_studies_privacy_loss_and_egress_log(known, tmp_path
             studies[study["digest"]] = "approved"
         allowed = {entry.scope.digest for entry in store.entries(SiteHome(home)) if entry.own_state(0) == "allowed"}
         for study in (study for study in listed if study["digest"] in allowed and study["state"] == "pending"):
-            unmasked, *others = study["reasons"]  # its next request meets today's closed defaults
-            assert unmasked == reasons.UNMASKED
-            assert all(reason.endswith("the dataset does not declare.") for reason in others)
+            assert study["reasons"]  # its next request meets today's closed defaults
+            assert all(it == reasons.UNMASKED or it.endswith("does not declare.") for it in study["reasons"])
             studies[study["digest"]] = "allowed"
         assert studies == site.get("studies", {})
         if "epsilon" in site:

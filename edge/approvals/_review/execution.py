@@ -41,8 +41,8 @@ def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_a
 
 def _about_script(command: script.Command, site: SiteFile) -> Iterator[Statement]:
     yield Statement("The code is a script. A different command needs a new approval.")
-    for name in sorted(command.placeholders):
-        yield Statement(f"In the command, {{{name}}} stands for {_PLACEHOLDERS[name]}.")
+    for placeholder in sorted(command.placeholders):
+        yield Statement(f"In the command, {{{placeholder}}} stands for {_PLACEHOLDERS[placeholder]}.")
     environment = "that of this site's tasks"
     if name := command.environment:
         interpreter = site.environments.get(name, "not in site.toml, so only a task image can supply it")
