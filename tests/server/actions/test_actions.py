@@ -46,9 +46,8 @@ def run(actions, name):
 def test_a_run_that_is_submitted_has_a_journal_and_a_place_in_the_queue(actions):
     actions.sites.invite(ADA, "north-1")
     actions.sites.label(ADA, "north-1", {"region": "north"})
-    name = actions.runs.submit(
-        ADA, f"secagg = false\n{RUN_FILE}", project="xray", priority=5, sites={"region": "north"}, start_s=9.0
-    )
+    text = f"secagg = false\nround.min_online = 1\n{RUN_FILE}"
+    name = actions.runs.submit(ADA, text, project="xray", priority=5, sites={"region": "north"}, start_s=9.0)
     found = run(actions, name)
     assert (found.state, found.project, found.priority, found.rounds_wanted) == ("queued", "xray", 5, 3)
     assert (json.loads(found.sites), found.start_s, found.submitted_by) == ({"region": "north"}, 9.0, "ada")

@@ -59,7 +59,8 @@ def test_a_refused_request_does_not_use_its_key(shared_control_plane):
 
 
 def test_a_repetition_succeeds_although_a_new_request_would_be_refused(shared_control_plane):
-    client, body = shared_control_plane.client(), {"config": CONFIG, "sites": {"wing": "east"}}
+    client = shared_control_plane.client()
+    body = {"config": CONFIG | {"round": {"min_online": 1}}, "sites": {"wing": "east"}}
     client.patch("/api/v1/sites/north/labels", json={"labels": {"wing": "east"}})
     first = post(client, "relabelled", body)
     client.patch("/api/v1/sites/north/labels", json={"labels": {"wing": None}})

@@ -251,7 +251,7 @@ def test_a_member_of_several_projects_must_name_one(centre):
 
 
 def test_a_run_is_restricted_to_the_sites_that_offer_its_dataset(centre):
-    centre.fl("bob", "run start run.toml --detach --dataset chest --purpose <b>\x1b[2J")
+    centre.fl("bob", "run start run.toml --detach --set round.min_online=1 --dataset chest --purpose <b>\x1b[2J")
     found = centre.newest()
     assert (found.row.project, found.row.dataset, found.config["round"]["sites"]) == ("xray", "chest", ["north"])
     assert centre.audit("run.start")[0].after.items() >= {"dataset": "chest", "purpose": "<b>\x1b[2J"}.items()
@@ -277,7 +277,8 @@ def test_the_dashboard_starts_a_run_with_a_dataset_and_shows_its_purpose_as_text
     browser.post("/api/v1/session", json={"token": centre.tokens["bob"]})
     form = open_form(browser, "/runs/new", "/runs/new")
     assert form["project"] == "xray"
-    page = form.filled(file=DIGITS, dataset="chest", purpose="<script>x</script>").send(browser).text
+    text = f"round.min_online = 1\n{DIGITS}"
+    page = form.filled(file=text, dataset="chest", purpose="<script>x</script>").send(browser).text
     assert "<dd>chest</dd>" in page
     assert "<dd>&lt;script&gt;x&lt;/script&gt;</dd>" in page
 
@@ -291,7 +292,7 @@ def test_the_list_of_datasets_has_only_those_of_the_users_projects(centre):
 
 
 def test_an_evaluation_uses_the_dataset_of_its_model_unless_another_is_named(centre):
-    centre.add_model("xray", {"run": {"dataset": "chest", "purpose": "triage"}})
+    centre.add_model("xray", {"run": {"dataset": "chest", "purpose": "triage"}, "round": {"min_online": 1}})
     same = centre.query("bob", "model evaluate 1")
     assert (same.row.dataset, same.row.purpose, same.config["round"]["sites"]) == ("chest", "triage", ["north"])
     other = centre.query("bob", "model vote 1 --dataset wards --purpose validation")
