@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
+from edge.approvals import reasons, store
+from edge.home import Home as SiteHome
 from fl import cli, load_state, read_journal
 from server.home import Home
 from server.views.model import models
@@ -73,6 +75,11 @@ def test_each_site_keeps_its_studies_privacy_loss_and_egress_log(known, tmp_path
             assert all(reason.endswith("which is not declared") for reason in study["unconfirmed"])
             assert study["state"] == "pending"
             studies[study["digest"]] = "approved"
+        allowed = {entry.scope.digest for entry in store.entries(SiteHome(home)) if entry.own_state(0) == "allowed"}
+        for study in (study for study in listed if study["digest"] in allowed and study["state"] == "pending"):
+            assert study["reasons"]  # its next request meets today's closed defaults
+            assert all(it == reasons.UNMASKED or it.endswith("does not declare.") for it in study["reasons"])
+            studies[study["digest"]] = "allowed"
         assert studies == site.get("studies", {})
         if "epsilon" in site:
             privacy = fl(home, "site", "privacy")
