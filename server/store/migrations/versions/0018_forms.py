@@ -1,4 +1,4 @@
-"""Adds the answers and drafts of the dashboard's forms, and its sign-in links. Lists the runs whose summaries lack caveats."""
+"""Adds the answers and drafts of forms, and sign-in links. Lists the runs whose summaries lack their caveats."""
 
 import sqlalchemy as sa
 from alembic import op
