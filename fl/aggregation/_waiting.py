@@ -214,6 +214,7 @@ class Waiter(abc.ABC):
         offline_timeout = self.offline_timeout()
         owner_timeout = self.training_window_timeout()
         last_logged = ""
+        rejoin_timeout = self.window(0.0)
         while True:
             self.refresh_windows()
             waited_for_approvals = self.await_approvals(among, discover=among is None)
@@ -225,6 +226,11 @@ class Waiter(abc.ABC):
             window_timeout = offline_timeout if self._timeouts.is_shared else owner_timeout
             window_left_s = window_timeout.left_s
             requirement = self._requirement(survey, needed, offline_timeout, owner_timeout, window_left_s)
+            if not survey.num_online:  # the centre may be unreachable, so the time to rejoin starts with the first site
+                rejoin_timeout = self.window(self.config.rejoin_s)
+                self._not_reconnected.clear()
+            rejoin_left_s = max(requirement.rejoin_left_s, rejoin_timeout.left_s)
+            requirement = dataclasses.replace(requirement, rejoin_left_s=rejoin_left_s)
             absent = self._absent(survey, requirement.needed, without, among)
             if absent:
                 requirement = dataclasses.replace(requirement, offline_left_s=self._outages.left_s())
@@ -412,6 +418,14 @@ class Waiter(abc.ABC):
             if isinstance(decide(availability, Requirement(rejoin_left_s=timeout.left_s), clock.unix_time()), Proceed):
                 return
             pause(clock.poll_s)
+
+    def await_reconnection(self, purpose: str, sites: Collection[str]) -> None:
+        """Before a resumed run continues a step, wait until a site can reach the centre, and then for these sites."""
+        if self.online():
+            self.await_return(sites)
+        else:
+            self.await_sites(purpose, returning=sites, needed=1)
+        self._not_reconnected.update(set(sites).difference(self.online()))
 
     def suspend(self, cause: str, sites: Iterable[str], *, until_s: float = 0.0, **options: Any) -> None:
         """Call ``Suspender.suspend``, unless the reply to a probe may still end the wait."""

@@ -434,6 +434,15 @@ class RunState:
         last = next((entry.evaluated for entry in newest_first if entry.evaluated), {})
         return {name: cause for event in last.values() for name, cause in event.undefined.items()}
 
+    @property
+    def has_no_evaluation(self) -> bool:
+        """Whether a site has reported that the run's script does not evaluate, and no other site has evaluated."""
+        warnings = (warning for known in self.data_warnings.values() for warning in known)
+        if not any(has_cause(warning, Cause.NO_EVALUATION) for warning in warnings):
+            return False
+        evaluations = (entry.evaluated.get("sites") for entry in self.rounds.values())
+        return not any(event and event.num_examples for event in evaluations)
+
     def evaluating_sites(self, number: int) -> set[str]:
         """Return the sites behind a round's evaluation. Masked and private metrics arrive with the next updates."""
         if (released := self.rounds[number].evaluating_sites) is not None:

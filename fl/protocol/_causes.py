@@ -88,6 +88,7 @@ class Cause(enum.StrEnum):
     CLIPPED = enum.auto()
     UNDECIDED_VALUE = enum.auto()
     NO_ACCURACY = enum.auto()
+    NO_EVALUATION = enum.auto()
     NOT_EVALUATED = enum.auto()
     OWN_UNITS = enum.auto()
     ROUNDED_TIMES = enum.auto()
@@ -108,6 +109,7 @@ DECLINED = Cause.OUT_OF_RANGE, Cause.OVER_CAP
 _WORDING = {
     Cause.APPROVAL: r"waiting for the owner's approval",
     Cause.UNMASKED: r"own results would leave it unmasked",
+    Cause.OWNER: r"^the owner has paused this site",
     Cause.DECIDED: r"^the owner has decided on the study$",
     Cause.TRAINING_WINDOW: r"outside hours\.|training window",
     Cause.DISK_FULL: r"be written to the site's disk|files to the site's disk|the site cannot write the reply"
@@ -147,6 +149,7 @@ _WORDING = {
     Cause.CLIPPED: r"clipped updates:",
     Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
     Cause.NO_ACCURACY: r"^the model's outputs have no accuracy",
+    Cause.NO_EVALUATION: r"^the script has no evaluation",
     Cause.NOT_EVALUATED: r"^the evaluation failed",
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",

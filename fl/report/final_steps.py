@@ -28,7 +28,7 @@ def final_steps(state: RunState, config: Mapping[str, Any]) -> FinalSteps | None
     evaluation = config.get("evaluation", {})
     is_requested = evaluation.get("intervals") or config.get("baseline") is not None or config.get("personalisation")
     has_further_steps = is_requested or (state.initialised and state.initialised.local_tensors)
-    if not has_further_steps and not evaluation.get("sites_every"):
+    if not has_further_steps and (state.has_no_evaluation or not evaluation.get("sites_every")):
         return None
     is_sampled = repr(evaluation.get("cohort", 1.0)) != "1.0"  # the integer 1 is a count
     is_binding = bool(has_further_steps or not is_sampled)

@@ -127,6 +127,7 @@ class Engine(BaseEngine):
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
             class_counts.count(self.exchange, self.config, self.credentials)
         self._prune(whole=True)  # including files that a crashed process left
+        self._await_reconnection()
         number = self.state.committed_rounds or 1
         while number <= self._last_round:
             self._train(number)
@@ -141,6 +142,18 @@ class Engine(BaseEngine):
         self._complete_kept_models()
         if _evidence.is_pending(self.config, self.state):
             _evidence.run(self.exchange, self.config, self.credentials)
+
+    def _await_reconnection(self) -> None:
+        """Keep a resumed attempt or evaluation from omitting the sites that have not found a restored centre yet."""
+        number = self.state.committed_rounds + 1
+        entry = self.state.rounds.get(number)
+        if self.exchange.is_simulated or number > self._last_round:
+            return
+        if entry and entry.current:
+            silent = set(entry.current.cohort).difference(entry.landed, entry.failed)
+            self.exchange.await_reconnection(f"round {number}", silent)
+        elif number > 1 and not self.exchange.online():
+            self.exchange.await_reconnection(f"round {number}", self._last_survivors(number))
 
     def _complete_kept_models(self) -> None:
         kept_models.warn_about_best_by(self.exchange, self.config)
@@ -561,7 +574,8 @@ class Engine(BaseEngine):
         is_sampled = isinstance(share, int) or share < 1
         if self.config.secagg and self.config._asks_for_intervals:  # which reuse the masked sum, and cover all sites
             is_sampled = False
-        return awaited_sites(self.exchange, self.config) if number == self._last_round and not is_sampled else ()
+        is_awaited = number == self._last_round and not is_sampled and not self.state.has_no_evaluation
+        return awaited_sites(self.exchange, self.config) if is_awaited else ()
 
     def _evaluate_at_sites(self, number: int) -> None:
         entry = self.state.round(number)
@@ -725,6 +739,8 @@ class Engine(BaseEngine):
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         self._free_stragglers(number)
+        if self.state.has_no_evaluation:
+            return
 
         def choose() -> Sequence[str]:
             self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})

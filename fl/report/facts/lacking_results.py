@@ -23,7 +23,7 @@ def lacking_results(state: RunState, config: Mapping[str, Any], journal: Path) -
         return tuple(_of_query(query_result(journal))) if state.measured else ()
     has_test_set = not holdout_of(state.split).is_empty
     sites_evaluate = bool(config.get("evaluation", {}).get("sites_every")) and has_test_set
-    sites_evaluate &= not config.get("privacy")
+    sites_evaluate &= not config.get("privacy") and not state.has_no_evaluation
     lacking = []
     if sites_evaluate and is_masked(config) and "sites" not in state.rounds[state.committed_rounds].evaluated:
         lacking.append("the last evaluation")

@@ -188,3 +188,27 @@ def test_a_suspended_run_shows_a_later_revocation(tmp_path):
     gone = frozenset({"site-3"})
     fleet = FleetSnapshot(now_s=0.0, reports={}, online=frozenset(), gone=gone, revoked=gone)
     assert condition.check(fleet).outage == "site-3 is revoked"
+
+
+@pytest.mark.parametrize("killed_in", ["train", "evaluate"])
+def test_a_resumed_run_omits_no_site_although_all_need_long_to_reconnect(tmp_path, killed_in):
+    twin = Federation(tmp_path / "twin", "offline", [], is_secure=False)
+    twin.run()
+    federation = Federation(tmp_path / "restored", "offline", [], is_secure=False)
+    federation.config = run_config(3, evaluation={"sites_every": 1})
+    sites = federation.sites
+
+    def kill(request):
+        if (request.round, request.phase) == (2, killed_in):
+            raise KeyboardInterrupt
+
+    sites.sites["site-3"].fail = kill
+    with pytest.raises(KeyboardInterrupt):
+        federation.run()
+    back_s = {site: federation.time.now_s + 600 + 20 * number for number, site in enumerate(sites.sites)}
+    sites.online = lambda: [site for site in back_s if federation.time.now_s >= back_s[site]]
+    for name, site in sites.sites.items():
+        site.fail = lambda request, name=name: None if name in sites.online() else FAILURES["offline"]
+    state = federation.run()
+    assert [entry.evaluated["sites"].sites for entry in state.rounds.values() if entry.committed] == [3, 3, 3]
+    np.testing.assert_array_equal(final_model(federation.journal), final_model(twin.journal))

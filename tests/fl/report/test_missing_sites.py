@@ -68,9 +68,9 @@ CASES = {
     "not sampled": (dict, {"round": {"cohort": 1, "sites": ALL}}, "completed", None),
     "over-selected": (lambda: SLOW, {"round": {"cohort": 3, "over_selection": 1.0}}, "completed", None),
     "not waited for": (lambda: SLOW, {"round": {"linger_s": 5.0}}, "completed", None),
-    "fails the last evaluation": (
+    "fails the last evaluation of a sample": (
         lambda: {"site_4": failing("evaluate", 3)},
-        {"evaluation": {"sites_every": 1}},
+        {"evaluation": {"sites_every": 1, "cohort": 4}},
         "completed but not evaluated at site-4",
         "not evaluated at site-4: no column age",
     ),

@@ -160,7 +160,8 @@ def test_a_wall_clock_that_jumps_changes_no_duration(tmp_path: Path) -> None:
 
 def test_a_failed_evaluation_is_listed_as_a_separate_reason(tmp_path: Path) -> None:
     sites = federation(site_2=failing("no labels", phase="evaluate"), site_3=SimulatedSite(silent=True))
-    facts = gather(journal(tmp_path / "run", sites, evaluation={"sites_every": 3}, round={"deadline_s": 9.0}))
+    sampled = {"sites_every": 3, "cohort": 4}
+    facts = gather(journal(tmp_path / "run", sites, evaluation=sampled, round={"deadline_s": 9.0}))
     found = {(reason.phase, reason.code): reason.count for reason in facts.reasons}
     assert found == {("train", "silent"): 3, ("evaluate", "task_failed"): 1, ("evaluate", "silent"): 1}
     assert facts.rounds[2].measured["sites"].sites == 2

@@ -24,6 +24,7 @@ from fl.protocol.port import Failure, Reply
 from fl.report._evidence import tables
 from fl.report.condition import condition_of
 from fl.report.summary import summarise
+from fl.tasks._script.trainer import NO_EVALUATION
 from fl.workflows._kinds import engine_for
 from tests.support import evidence
 from tests.support.rounds.simulator import SimulatedTime
@@ -285,6 +286,15 @@ def test_the_last_evaluation_waits_for_a_site_that_has_missed_the_last_round(tmp
     federation = Federation(tmp_path, lambda request: request.round == 2, LOST, DAY_S, **ORDINARY)
     last = federation.run().round(2)
     assert (last.closed.survivors, last.evaluated["sites"].sites) == (("site-1", "site-3"), 3)
+
+
+@pytest.mark.parametrize("masks", [{}, MASKED], ids=["plain", "masked"])
+def test_a_script_without_an_evaluation_awaits_no_site_and_lacks_nothing(tmp_path, masks):
+    federation = Federation(tmp_path, is_last_evaluation, **ORDINARY, **masks, evaluation={"sites_every": 2})
+    with Journal(federation.journal, clock=federation.time.clock) as journal:
+        journal.append(events.DataChecked(site="site-1", warnings=(NO_EVALUATION,)))
+    state = federation.run(may_suspend=True)
+    assert (state.status, "lacks" in federation.label()) == ("completed", False)
 
 
 def test_an_earlier_evaluation_waits_for_full_disks(tmp_path):
