@@ -26,6 +26,8 @@ from fl.system._file_errors import reading
 
 MAX_DIFF_LINES = 5000
 """A longer file is shown as replaced entirely, because comparing lines can take quadratic time."""
+MAX_RENAMED = 100
+"""Each added file is compared with each removed one, so further ones are shown as added and removed."""
 
 _INVISIBLE = re.compile(
     "[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
@@ -213,14 +215,35 @@ def _warnings(files: Mapping[str, SourceFile], task: str | None, root: str) -> I
             yield f"the module {package} is not in the bundle; the site would import an installed one"
 
 
+def _renamed(old: Mapping[str, SourceFile], new: Mapping[str, SourceFile]) -> dict[str, str]:
+    """Return, for each added file that has a third of its lines from a removed one, the path of that one."""
+
+    def lines_by_path(files: Mapping[str, SourceFile], others: Mapping[str, SourceFile]) -> dict[str, set[str]]:
+        paths = sorted(files.keys() - others.keys())[:MAX_RENAMED]
+        return {path: set(lines_of(files[path].text or "")) - {""} for path in paths}
+
+    removed = lines_by_path(old, new)
+    old_paths = {}
+    for path, lines in lines_by_path(new, old).items():
+        num_shared, old_path = max(((len(lines & other), name) for name, other in removed.items()), default=(0, ""))
+        if num_shared and 3 * num_shared >= len(lines):
+            old_paths[path] = old_path
+            del removed[old_path]
+    return old_paths
+
+
 def _changes(old: Mapping[str, SourceFile], new: Mapping[str, SourceFile]) -> dict[str, list[str]]:
-    """Return a unified diff of each file that was added, removed or changed."""
+    """Return a unified diff of each file that was added, removed, renamed or changed."""
     changes = {}
-    for path in sorted({*old, *new}):
-        before, after = old.get(path), new.get(path)
-        if before and after and before.sha256 == after.sha256:
-            continue
+    old_paths = _renamed(old, new)
+    for path in sorted({*old, *new}.difference(old_paths.values())):
+        before = old.get(old_paths.get(path, path))
+        after = new.get(path)
         note = [] if before and after else ["(new file)" if after else "(removed file)"]
+        if path in old_paths:
+            note = [f"(renamed from {old_paths[path]})"]
+        elif before and after and before.sha256 == after.sha256:
+            continue
         if any(file and file.text is None for file in (before, after)):
             note.append("(binary content)")
         old_lines, new_lines = (lines_of(file.text or "") if file else [] for file in (before, after))

@@ -19,6 +19,7 @@ import json
 import secrets
 import threading
 import time
+import urllib.parse
 
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
@@ -40,7 +41,8 @@ class Drafts(abc.ABC):
         text = json.dumps(dataclasses.asdict(form) | {"csrf": ""}, ensure_ascii=False)
         self._put(sealing.name_of(secret), sealing.seal(secret, text))
         cookie = _cookie_name(form.page, is_secure=is_secure)
-        response.set_cookie(cookie, secret, max_age=LIFETIME_S, secure=is_secure, httponly=True, samesite="lax")
+        value = f"{secret}.{urllib.parse.quote(form.page, safe='')}"
+        response.set_cookie(cookie, value, max_age=LIFETIME_S, secure=is_secure, httponly=True, samesite="lax")
 
     def restore(self, request: Request, page: str, response: Response, *, is_secure: bool) -> Response:
         """Return the response with the input of this browser's draft for the page, if any, and delete that draft.
@@ -52,7 +54,7 @@ class Drafts(abc.ABC):
             is_secure: Whether the browser uses HTTPS.
         """
         cookie = _cookie_name(page, is_secure=is_secure)
-        secret = request.cookies.get(cookie)
+        secret = request.cookies.get(cookie, "").partition(".")[0]
         is_live_update = request.headers.get("sec-fetch-mode", "navigate") != "navigate"
         if not secret or request.method != "GET" or is_live_update:
             return response
@@ -91,6 +93,15 @@ class MemoryDrafts(Drafts):
         with self._lock:
             sealed, expires_s = self._drafts.pop(name, (None, 0.0))
         return sealed if time.time() < expires_s else None
+
+
+def waiting_page(request: Request, *, is_secure: bool) -> str:
+    """Return the page for which this browser has a draft, for a sign-in that does not know it; otherwise ``/``."""
+    for name, value in request.cookies.items():
+        page = urllib.parse.unquote(value.partition(".")[2])
+        if name == _cookie_name(page, is_secure=is_secure):
+            return page
+    return "/"
 
 
 def _cookie_name(page: str, *, is_secure: bool) -> str:

@@ -13,7 +13,13 @@
   });
 
   // The browser's Back button can restore the page as it was left.
-  addEventListener("pageshow", () => {
+  addEventListener("pageshow", (event) => {
     for (const sign of document.querySelectorAll(".working")) sign.remove();
+    if (!event.persisted) return;
+    // Sending it again is a new request, whose state must be checked. Its old key would only fetch the old answer.
+    for (const key of document.querySelectorAll("input[name=form_key]")) {
+      const bytes = crypto.getRandomValues(new Uint8Array(32));
+      key.value = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+    }
   });
 })();

@@ -279,9 +279,9 @@ def resume_run(
     def finish_without() -> Response:
         if not without:
             raise InputError("no site is chosen, so nothing was done", hint="go back, and tick at least one site")
-        runs.continue_without(actor, run_name, without)
         if _visible_run(request, form.current, name).state != "queued":
             runs.resume(actor, run_name)
+        runs.continue_without(actor, run_name, without)  # last, because no rollback undoes its entry in the journal
         return redirect_with_message(f"/runs/{run_name}", f"The run no longer waits for {formatting.names(without)}.")
 
     return form.apply(finish_without if choice == "without" else resume, state=state)

@@ -7,6 +7,7 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import RedirectResponse, Response
 
+from fl._web.drafts import waiting_page
 from fl.errors import FLError
 from server.actions import sign_in_links
 from server.api.auth import address_of, check_csrf, check_origin, cookie_name, signed_in
@@ -54,7 +55,7 @@ def follow_link(request: Request, code: str = "") -> Response:
     context.sign_ins.check_only(address, what=f"sign-ins from {address}")
     links = sign_in_links.SignInLinks(context.actions.users)
     session = links.redeem(code, address, hours=context.access.session_hours)
-    answer = RedirectResponse("/", 303)
+    answer = RedirectResponse(local_path(waiting_page(request, is_secure=context.is_secure)), 303)
     if session is not None:
         set_cookie(context, answer, session)
         return answer

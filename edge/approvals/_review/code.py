@@ -26,7 +26,7 @@ def section(code: Mapping[str, Any], *, approved: str = "", blocked: str = "") -
     if blocked:
         statements.append(warning(_describe_changes(code["changes_since_blocked"], blocked)))
     if not approved:
-        statements.append(Statement("No earlier version of this code was approved."))
+        statements.append(Statement("No earlier version was approved under this name."))
     elif code["changes"] or not blocked:  # "no changes" would reassure about code that was blocked since
         statements.append(Statement(_describe_changes(code["changes"], approved)))
     for path in generated:

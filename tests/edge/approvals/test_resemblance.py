@@ -2,7 +2,7 @@
 
 import pytest
 
-from edge.approvals import resemblance, store
+from edge.approvals import _code, resemblance, store
 from tests.support.cohort_site import CohortSite
 from tests.support.console_seeds import EXAMPLE, LEAKING_SCRIPT, SCRIPT, script_request
 
@@ -75,6 +75,18 @@ def test_the_decision_comes_first_and_each_diff_names_its_base(site, command, ve
     since_blocked, since_approved = (it["text"] for it in code["statements"] if it["text"].startswith("Changes"))
     assert all(text in since_blocked for text in (f"{verdict} study {blocked}", "Debug the model"))
     assert all(text in since_approved for text in (f"approved study {approved}", "Predict complications"))
+
+
+def test_a_renamed_file_is_compared_with_its_old_version():
+    old = _code._sources({"train.py": LEAKING_SCRIPT.encode(), "gone.py": b"x = 1\n"})
+    new = _code._sources({"fit.py": EDITS["a comment"].encode(), "added.py": b"y = 2\n"})
+    changes = _code._changes(old, new)
+    assert {path: lines[0] for path, lines in changes.items()} == {
+        "added.py": "(new file)",
+        "fit.py": "(renamed from train.py)",
+        "gone.py": "(removed file)",
+    }
+    assert [line for line in changes["fit.py"] if line[0] in "+-"] == ["+# tidied"]
 
 
 def test_a_damaged_bundle_of_a_rejected_study_prevents_no_other_review(site):

@@ -7,6 +7,7 @@ import time
 import pytest
 from sqlalchemy import update
 
+from edge.egress._pause import REASON as PAUSED
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.link.report import RUN_OVER, Refused, SiteReport
@@ -201,6 +202,18 @@ def test_waiting_for_training_windows_is_not_a_failure(store, journal):
     assert (found.runs[0].waits.words, found.runs[0].waits.until_s) == (words, pytest.approx(until_s, abs=1))
     assert [(one.kind, one.level) for one in found.troubles] == [("run_waits", "idle")]
     assert found.levels == {"good": 3}
+
+
+def test_a_paused_site_is_a_wait_for_its_owner_without_an_end(store, journal):
+    one = {"round": 1, "attempt": 1}
+    opened = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 3, "model_digest": "d"}
+    journal.append(events.RoundOpened(**one, **opened, deadline_s=600.0))
+    for site in SITES:
+        journal.append(events.SiteWaits(**one, phase="train", site=site, reason=PAUSED, until_s=time.time() + 60))
+    journal.append(events.RoundAbandoned(**one, because="hours", landed=0, quorum=3))
+    take_all(store, journal.directory)
+    (run,) = now(store).runs
+    assert (run.waits.words, run.waits.until_s) == (f"waits for the owner of berlin, madrid and oslo: {PAUSED}", None)
 
 
 def test_a_failed_run_is_a_problem_until_a_later_one_with_its_title_completes(store):

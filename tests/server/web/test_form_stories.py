@@ -140,6 +140,14 @@ def test_a_link_signs_in_one_browser_once(dashboard):
     assert (refusal.status_code, "this link was used already" in refusal.text) == (401, True)
 
 
+def test_a_link_leads_to_the_form_whose_session_had_ended(dashboard):
+    form = open_form(dashboard.browser, "/admin/projects", "/admin/projects").filled(name="eyes")
+    dashboard.end_session()
+    form.send(dashboard.browser)
+    link = SignInLinks(dashboard.actions.users).issue(OPERATOR)
+    assert 'value="eyes"' in dashboard.browser.get(link, follow_redirects=True).text
+
+
 @pytest.mark.parametrize("cause", ["expired", "disabled"])
 def test_a_link_ends_with_its_time_and_its_user(dashboard, cause):
     link = SignInLinks(dashboard.actions.users).issue(OPERATOR)

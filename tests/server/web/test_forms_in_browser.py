@@ -109,6 +109,22 @@ def test_an_open_rollback_is_refused_after_the_alias_has_moved(dashboard, addres
     assert dashboard.changes() == []
 
 
+def test_a_page_that_the_back_button_restores_does_not_get_its_old_answer(dashboard, address, chromium):
+    with chromium.new_context(base_url=address) as context:
+        page = context.new_page()
+        page.goto("/admin/users/bob")
+        sign_in(page, dashboard)
+        form = page.locator("form[action$='/disable']")
+        send = "(form) => fetch(form.action, {method: 'POST', body: new URLSearchParams(new FormData(form))})"
+        form.evaluate(send)
+        dashboard.actions.users.enable_user(OPERATOR, "bob")
+        page.evaluate(
+            "dispatchEvent(new PageTransitionEvent('pageshow', {persisted: true}))"
+        )  # Playwright has no cache
+        form.evaluate(send)
+    assert dashboard.changes().count("user.disable") == 2
+
+
 @pytest.mark.download
 @pytest.mark.skipif(bool(identity_provider.missing()), reason=identity_provider.missing())
 def test_single_sign_on_leads_to_the_page_and_back_to_its_input(tmp_path, chromium):
