@@ -4,7 +4,9 @@ import shutil
 
 import pytest
 
+from edge.approvals._gaps import of_code
 from fl.errors import NotNowError
+from fl.policy.loader import Policy
 from fl.protocol.operations import DescribeModel
 from fl.system.ports import free_port
 from tests.support import approvals, egress, owner_console, pages
@@ -29,10 +31,9 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
     shutil.copytree(pages.ROOT / "examples/own_task", session.directory, dirs_exist_ok=True)
     bundle = approvals.task_bundle({"flowers.py": (session.directory / "flowers.py").read_bytes()})
     first = DescribeModel().request(round=0, attempt=1, seed=1)
+    request = approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)
     with pytest.raises(NotNowError):
-        approvals.ask(
-            home, approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)
-        )
+        approvals.ask(home, request, of_code(Policy.from_file(home.policy), request))
     session.follow(APPROVALS)
 
 
