@@ -111,7 +111,7 @@ task = fl.Task.from_datasets(model=network, train=odd_rows, evaluation=no_rows, 
 
 def test_a_submitted_run_has_the_warnings_and_failed_evaluations_of_its_sites(centre, ada, laptop, capsys):
     (laptop / "slopes.py").write_text(TASK + WARNS_AND_FAILS)
-    run = ada.submit("run.toml", rounds=1)
+    run = ada.submit("run.toml", rounds=1, overrides={"evaluation.cohort": 3})  # a sample awaits no site
     assert run.warnings == []
     centre.serve()
     warning, failure = run.wait().warnings

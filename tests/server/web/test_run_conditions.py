@@ -169,7 +169,7 @@ def test_the_page_finishes_a_run_without_a_site_only_after_its_last_round(centre
     name = lose_oslo(centre, "evaluate", 2)
     centre.serve()
     page = centre.page(name)
-    assert "it completes without the missing sites" in waiting_box(page)
+    assert "it fails" in waiting_box(page)
     assert re.findall(r'name="without" value="(\w+)"', page) == ["oslo"]
     form = open_form(centre.browser, f"/runs/{name}", f"/runs/{name}/resume", choice="without")
     assert form.send(centre.browser).status_code == 422
