@@ -136,8 +136,7 @@ def test_no_round_opens_early_while_a_site_of_the_last_one_is_offline(tmp_path):
     sites = Overlapping()
 
     def leave(request):
-        if request.phase == "evaluate":
-            sites.sites["site-3"].online = False
+        sites.sites["site-3"].online = (request.phase, request.round) != ("evaluate", 1)
 
     sites.sites["site-1"].fail = leave
     train(tmp_path / "run", sites, rounds=2)
