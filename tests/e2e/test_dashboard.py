@@ -184,7 +184,7 @@ def test_a_promotion_is_audited_with_its_user(page, runs):
     page.goto(f"/models?run={runs[0]}")
     page.locator("#models tbody th a").first.click()
     confirm(page, "Promote")
-    page.get_by_text("production is model").wait_for()
+    page.get_by_text("production was set to model").wait_for()
     page.goto("/audit?verify=1")
     page.get_by_text(re.compile(r"Verified [\d,]+ rows")).wait_for()
     row = page.locator("tbody tr", has_text="production").first
