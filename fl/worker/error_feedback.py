@@ -119,7 +119,9 @@ class ErrorFeedback:
     def _write(self, size: int, blocks: Iterable[F32]) -> None:
         rounding = self._rounding
         prefix = run_key(rounding.run)
-        num_earlier = max(1, state_space.history_length(self._store, 4 * size)) if self._keeps_history else 1
+        num_earlier = 1  # a repetition of this request reads the previous round's file again
+        if self._keeps_history:
+            num_earlier = max(num_earlier, state_space.history_length(self._store, 4 * size))
         # First, so that the disk holds one file fewer. Later files stay, because the request may be a delayed one.
         for key in self._store.keys(prefix):
             number = round_of(key)

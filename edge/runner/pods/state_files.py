@@ -239,9 +239,12 @@ def _is_useful(key: str, stamp: list[int], listing: Listing) -> bool:
         return True
     if listing.stamps.get(key) != stamp:
         return False
-    kinds = (is_version, error_feedback.round_of)
-    is_replaced = key not in listing.needed and any(kind(key) and any(map(kind, listing.needed)) for kind in kinds)
-    return not is_replaced
+    if key in listing.needed:
+        return True
+    for is_of_kind in (is_version, error_feedback.round_of):
+        if is_of_kind(key) and any(map(is_of_kind, listing.needed)):
+            return False
+    return True
 
 
 def _may_stay(key: str, size_bytes: int) -> bool:
