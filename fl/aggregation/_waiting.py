@@ -24,7 +24,6 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 from fl.aggregation import cohort
 from fl.aggregation._outages import Outages
@@ -41,7 +40,7 @@ from fl.aggregation._wait_rule import (
 )
 from fl.aggregation._window import Window
 from fl.aggregation.approvals import Approvals, ReportsApprovals
-from fl.aggregation.suspension import Suspender
+from fl.aggregation.suspension import ApprovalWait, SitesWait, SuspendableWait, Suspender, WindowWait
 from fl.errors import TooFewSitesError
 from fl.journal import _reconnecting, events
 from fl.journal.event_log import Journal
@@ -96,10 +95,8 @@ class _Survey:
             ready=len(self.ready), hours=hours, pending=len(self.pending), returning=len(self.returning)
         )
 
-    def candidates(self) -> Iterator[str]:
-        yield from self.ready
-        yield from self.opens_s
-        yield from self.pending
+    def candidates(self) -> list[str]:
+        return [*self.ready, *self.opens_s, *self.pending]
 
 
 class Waiter(abc.ABC):
@@ -283,13 +280,14 @@ class Waiter(abc.ABC):
         may_reconnect = waited_s < SUSPEND_OFFLINE_AFTER_S and not absent.keys() <= self._online_without_room()
         if left_s and not may_reconnect:
             self.suspend(
-                "sites",
-                absent,
-                needed=needed - len(survey.ready) - len(survey.opens_s),
-                left_s=left_s,
-                is_counted=False,
-                online=survey.num_online,
-                refusals=absent,
+                SitesWait(
+                    sites=absent,
+                    absences=absent,
+                    needed=needed - len(survey.ready) - len(survey.opens_s),
+                    left_s=left_s,
+                    is_counted=False,
+                    num_online=survey.num_online,
+                )
             )
         # A simulation waits in place for days of simulated time, so its checks become rarer.
         pause_s = min(waited_s / OFFLINE_WAIT_S, left_s)
@@ -362,16 +360,17 @@ class Waiter(abc.ABC):
     ) -> None:
         """Suspend the run, or sleep until an approval or a training window is worth checking again."""
         clock = self.journal.clock
-        sites: Iterable[str] = survey.candidates()
+        sites = survey.candidates() if self._suspender.is_enabled else []  # a simulation may have millions
         if wait.obstacle is Obstacle.APPROVAL:
-            self.suspend("approval", sites, left_s=left_s, needed=needed, online=survey.num_online)
+            self.suspend(ApprovalWait(sites=sites, needed=needed, left_s=left_s, num_online=survey.num_online))
             self._sleep(min(WINDOW_POLL_S, left_s, self.approvals.next_probe_s()))
             return
         if not needs_overlap:
             sites = [*survey.opens_s, *survey.pending]
             needed -= len(survey.ready)
+        limit_s = left_s or None  # a window with a known start is awaited even after the limit; see _requirement
         self.suspend(
-            "training_window", sites, until_s=wait.until_s, left_s=left_s, needed=needed, online=survey.num_online
+            WindowWait(sites=sites, needed=needed, until_s=wait.until_s, left_s=limit_s, num_online=survey.num_online)
         )
         pause_s = min(WINDOW_POLL_S, wait.until_s - clock.unix_time(), left_s or math.inf)
         self._sleep(max(clock.poll_s, pause_s))
@@ -427,19 +426,21 @@ class Waiter(abc.ABC):
             self.await_sites(purpose, returning=sites, needed=1)
         self._not_reconnected.update(set(sites).difference(self.online()))
 
-    def suspend(self, cause: str, sites: Iterable[str], *, until_s: float = 0.0, **options: Any) -> None:
+    def suspend(self, wait: SuspendableWait) -> None:
         """Call ``Suspender.suspend``, unless the reply to a probe may still end the wait."""
         if not (self._suspender.is_enabled and self.approvals.is_settled):
             return
-        if self._keeps_replies and cause == Obstacle.TRAINING_WINDOW:
+        if isinstance(wait, WindowWait) and self._keeps_replies:
             return
-        sites, start_left_s = list(sites), self._start_timeout.left_s if self._start_timeout else None
-        if until_s and isinstance(self.sites, ReportsTrainingWindows):  # sites that were not asked may open later
-            needed, now_s = options.get("needed", 1), self.journal.clock.unix_time()
-            until_s = max(until_s, first_overlap_s(self.sites.hours(), sites, needed, least_s=0.0, now_s=now_s) or 0.0)
-        if options.get("online", -1) >= 0:  # the scheduler counts all connected sites
-            options["online"] += len(self._online_without_room())
-        self._suspender.suspend(cause, sites, until_s=until_s, start_left_s=start_left_s, **options)
+        if isinstance(wait, WindowWait) and isinstance(self.sites, ReportsTrainingWindows):
+            # Sites that were not asked may open later.
+            now_s = self.journal.clock.unix_time()
+            opens_s = first_overlap_s(self.sites.hours(), wait.sites, wait.needed, least_s=0.0, now_s=now_s)
+            wait = dataclasses.replace(wait, until_s=max(wait.until_s, opens_s or 0.0))
+        if wait.num_online is not None:  # the scheduler counts all connected sites
+            wait = dataclasses.replace(wait, num_online=wait.num_online + len(self._online_without_room()))
+        start_left_s = self._start_timeout.left_s if self._start_timeout else None
+        self._suspender.suspend(wait, start_left_s=start_left_s)
 
     def offline_timeout(self) -> Window:
         """Return the maximum wait for offline sites, starting now, less the time for which the run was suspended."""
@@ -451,7 +452,7 @@ class Waiter(abc.ABC):
     def suspend_for_offline_sites(self, timeout: Window, online: int) -> None:
         """Suspend the run until a further site is online, if sites have had the time to reconnect."""
         if timeout.passed_s >= SUSPEND_OFFLINE_AFTER_S and (left_s := timeout.left_s):
-            self.suspend("sites", (), left_s=left_s, is_counted=self._timeouts.is_shared, online=online)
+            self.suspend(SitesWait(sites=(), left_s=left_s, is_counted=self._timeouts.is_shared, num_online=online))
 
     @property
     def _is_starting(self) -> bool:
@@ -512,8 +513,8 @@ class Waiter(abc.ABC):
             if may_suspend:
                 # The owner of a site that connects later must see the study before the others have decided.
                 can_discover = discover and isinstance(self.sites, ReportsApprovals)
-                num_online = len(online) if can_discover else -1
-                self.suspend("approval", awaited, needed=len(awaited), left_s=left_s, online=num_online)
+                num_online = len(online) if can_discover else None
+                self.suspend(ApprovalWait(sites=awaited, needed=len(awaited), left_s=left_s, num_online=num_online))
             self._sleep(min(clock.poll_s if is_discovering else WINDOW_POLL_S, left_s, self.approvals.next_probe_s()))
         self.approvals.hold(())
         return has_waited and bool(self._start_timeout and self._start_timeout.left_s)
@@ -558,8 +559,16 @@ class Waiter(abc.ABC):
                     format_utc(opens_s),
                 )
                 logged_s = opens_s
-            overlap = {"needed": needed, "overlap_s": least_s, "online": len(online)}
-            self.suspend("training_window", hours, until_s=opens_s, left_s=timeout.left_s, **overlap)
+            self.suspend(
+                WindowWait(
+                    sites=hours,
+                    needed=needed,
+                    until_s=opens_s,
+                    overlap_s=least_s,
+                    left_s=timeout.left_s or None,
+                    num_online=len(online),
+                )
+            )
             clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 
     def _defer_short_windows(
@@ -643,7 +652,9 @@ class Waiter(abc.ABC):
         if isinstance(decision, Wait):
             log.info("%s: waiting for the sites' training windows, until %s", purpose, format_utc(decision.until_s))
         while isinstance(decision, Wait):
-            self.suspend("training_window", waiting, needed=needed, until_s=decision.until_s, left_s=patience.left_s)
+            self.suspend(
+                WindowWait(sites=waiting, needed=needed, until_s=decision.until_s, left_s=patience.left_s or None)
+            )
             clock.sleep(min(WINDOW_POLL_S, max(0.0, decision.until_s - clock.unix_time())))
             self.refresh_windows()
             decision = self._decide_on_closed(waiting, Requirement(needed=needed, window_left_s=math.inf))
@@ -659,7 +670,7 @@ class Waiter(abc.ABC):
                 break
             self.approvals.hold(pending, left_s)
             self.approvals.probe(self.online())
-            self.suspend("approval", waiting, left_s=left_s)
+            self.suspend(ApprovalWait(sites=waiting, left_s=left_s))
             self._sleep(min(WINDOW_POLL_S, left_s, self.approvals.next_probe_s()))
         self.approvals.hold(())
         return bool(patience.left_s)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from fl.aggregation import _history
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
+from fl.aggregation.suspension import WindowWait
 from fl.aggregation.variables import Broadcast
 from fl.arrays import Layout
 from fl.journal import checkpoint, events, spool
@@ -166,9 +167,7 @@ class PlainCollector:
             opens_s = min(self.journal.state.waits[site].until_s for site in opening_later)
             if not (sent_at and window.left_s):  # no reply is due
                 left_s = opened.open_until_s - clock.unix_time()
-                self.exchange.suspend(
-                    "training_window", opening_later, until_s=opens_s, left_s=left_s, is_counted=False
-                )
+                self.exchange.suspend(WindowWait(sites=opening_later, until_s=opens_s, left_s=left_s, is_counted=False))
             return opens_s
 
         while True:

@@ -9,10 +9,11 @@ Only a process that the scheduler has started may do this. Any other, such as a 
 
 from __future__ import annotations
 
+import dataclasses
 import logging
-import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
+from typing import ClassVar
 
 from fl.journal import events
 from fl.journal.event_log import Journal
@@ -34,6 +35,52 @@ GRACE_S = 10.0
 
 class SuspendedError(Exception):
     """Unwinds the server process after ``RunSuspended`` was journaled. It is not a failure."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Wait:
+    sites: Collection[str]
+    """The sites that can end the wait."""
+    needed: int = 1
+    """How many of them must be available."""
+    left_s: float | None
+    """The seconds after which the run stops waiting; ``None`` for no limit."""
+    is_counted: bool = True
+    """Whether ``left_s`` is the rest of ``round.owner_wait_s``, which also limits later waits."""
+    num_online: int | None = None
+    """The number of online sites, if a further site may end the wait too."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ApprovalWait(_Wait):
+    """A wait for the decisions of the sites' owners."""
+
+    name: ClassVar[str] = "approval"
+    refusals: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """The refusals of pending sites that the journal does not have."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class WindowWait(_Wait):
+    """A wait for the sites' training windows."""
+
+    name: ClassVar[str] = "training_window"
+    until_s: float
+    """The Unix time at which the wait is expected to end."""
+    overlap_s: float = 0.0
+    """For how long the windows must overlap."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SitesWait(_Wait):
+    """A wait for sites that are offline or lack room in their clusters."""
+
+    name: ClassVar[str] = "sites"
+    absences: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """Why each of the sites is absent."""
+
+
+SuspendableWait = ApprovalWait | WindowWait | SitesWait
 
 
 def permit(directory: Path) -> None:
@@ -76,63 +123,62 @@ class Suspender:
         """Return the length of a timeout of ``full_s`` that ends at a suspension's ``deadline_s``, if that is set."""
         return min(full_s, max(GRACE_S, deadline_s - self._journal.clock.unix_time())) if deadline_s else full_s
 
-    def suspend(
-        self,
-        cause: str,
-        sites: Iterable[str],
-        *,
-        needed: int = 1,
-        until_s: float = 0.0,
-        left_s: float = 0.0,
-        is_counted: bool = True,
-        start_left_s: float | None = None,
-        overlap_s: float = 0.0,
-        online: int = -1,
-        refusals: Mapping[str, str] | None = None,
-    ) -> None:
-        """Suspend the run, unless that is not permitted or the wait is short. See ``RunSuspended`` for the arguments.
+    def suspend(self, wait: SuspendableWait, *, start_left_s: float | None = None) -> None:
+        """Suspend the run, unless that is not permitted or the wait is short.
 
         Args:
-            cause: What the run waits for.
-            sites: The sites that can end the wait.
-            needed: How many of them must be available.
-            until_s: The expected end of the wait; 0 if unknown.
-            left_s: The seconds after which the run stops waiting; 0 for no limit.
-            is_counted: Whether ``left_s`` is the rest of ``round.owner_wait_s``, which also limits later waits.
+            wait: What the run waits for.
             start_left_s: The rest of the wait for approvals before the first round, if there was one.
-            overlap_s: For how long the sites' training windows must overlap.
-            online: The number of online sites, if a further site may end the wait too; otherwise -1.
-            refusals: The reasons of pending or absent sites that the journal does not have.
 
         Raises:
             SuspendedError: If the run was suspended.
         """
-        now_s, state = self._journal.clock.unix_time(), self._journal.state
-        if not self.is_enabled or min(until_s - now_s if until_s else math.inf, left_s or math.inf) < MIN_SUSPENSION_S:
+        now_s = self._journal.clock.unix_time()
+        if not self.is_enabled or _is_short(wait, now_s):
             return
-        reasons, opens_s = {site: (refusals or {}).get(site, "") for site in sorted(sites)}, dict[str, float]()
-        for site in reasons.keys() & state.waits.keys() if cause != "sites" else ():
-            wait = state.waits[site]
-            if is_pending(wait.reason):
-                reasons[site] = wait.reason
-            elif wait.until_s > now_s:
-                reasons[site], opens_s[site] = wait.reason, wait.until_s
-        last, resume_by_s = state.last_suspension, round(now_s + left_s, 3) if left_s else 0.0
+        reasons, opens_s = self._obstacles(wait, now_s)
+        last = self._journal.state.last_suspension
+        # The journal stores 0 for a time that does not apply, and -1 for such a count.
+        resume_by_s = 0.0 if wait.left_s is None else round(now_s + wait.left_s, 3)
+        earlier_timeout_s = last.timeout_s if last else 0.0
         self._journal.append(
             events.RunSuspended(
-                cause=cause,
+                cause=wait.name,
                 reasons=reasons,
-                opens_s=dict(sorted(opens_s.items())),
-                needed=min(needed, len(reasons)),
-                overlap_s=overlap_s,
-                online=online,
-                since_s=last.since_s if last and last.cause == cause else round(now_s, 3),
-                until_s=round(until_s, 3),
+                opens_s=opens_s,
+                needed=min(wait.needed, len(reasons)),
+                overlap_s=wait.overlap_s if isinstance(wait, WindowWait) else 0.0,
+                online=-1 if wait.num_online is None else wait.num_online,
+                since_s=last.since_s if last and last.cause == wait.name else round(now_s, 3),
+                until_s=round(wait.until_s, 3) if isinstance(wait, WindowWait) else 0.0,
                 resume_by_s=resume_by_s,
-                timeout_s=resume_by_s if is_counted and left_s else last.timeout_s if last else 0.0,
+                timeout_s=resume_by_s if wait.is_counted and resume_by_s else earlier_timeout_s,
                 start_timeout_s=0.0 if start_left_s is None else round(now_s + start_left_s, 3),
                 repeats=last.repeats + 1 if last else 0,
             )
         )
         log.info("the run releases its slot while it waits, and resumes automatically")
         raise SuspendedError
+
+    def _obstacles(self, wait: SuspendableWait, now_s: float) -> tuple[dict[str, str], dict[str, float]]:
+        """Return why each site of a wait is unavailable, and when those outside their training window accept work."""
+        sites = sorted(wait.sites)
+        if isinstance(wait, SitesWait):
+            return {site: wait.absences.get(site, "") for site in sites}, {}
+        refusals = wait.refusals if isinstance(wait, ApprovalWait) else {}
+        reasons = {site: refusals.get(site, "") for site in sites}
+        opens_s = {}
+        for site in sites:
+            postponed = self._journal.state.waits.get(site)
+            if postponed and is_pending(postponed.reason):
+                reasons[site] = postponed.reason
+            elif postponed and postponed.until_s > now_s:
+                reasons[site] = postponed.reason
+                opens_s[site] = postponed.until_s
+        return reasons, opens_s
+
+
+def _is_short(wait: SuspendableWait, now_s: float) -> bool:
+    if isinstance(wait, WindowWait) and wait.until_s - now_s < MIN_SUSPENSION_S:
+        return True
+    return wait.left_s is not None and wait.left_s < MIN_SUSPENSION_S

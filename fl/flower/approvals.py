@@ -17,7 +17,7 @@ from fl import console
 from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
 from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
-from fl.aggregation.suspension import Suspender
+from fl.aggregation.suspension import ApprovalWait, Suspender, WindowWait
 from fl.flower.apps.contents import one_line
 from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import Journal
@@ -48,14 +48,17 @@ def await_sites(grid: Grid, journal: Journal) -> None:
         if opens_s != logged_s:
             logged_s = opens_s
             console.say(f"waiting for the sites' training windows, until {format_utc(opens_s)}")
-        suspender.suspend("training_window", sites, until_s=opens_s, left_s=ends_s - now_s, online=len(sites))
+        suspender.suspend(WindowWait(sites=sites, until_s=opens_s, left_s=ends_s - now_s, num_online=len(sites)))
         clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 
     for refusals, num_online in _probe_while_pending(grid, ends_s - clock.unix_time()):
         if (left_s := ends_s - clock.unix_time()) > 0:
             # A further site resumes the run, so that its owner sees the study before the others have decided.
-            needed = len(refusals)
-            suspender.suspend("approval", refusals, needed=needed, left_s=left_s, online=num_online, refusals=refusals)
+            suspender.suspend(
+                ApprovalWait(
+                    sites=refusals, refusals=refusals, needed=len(refusals), left_s=left_s, num_online=num_online
+                )
+            )
 
 
 def await_approvals(

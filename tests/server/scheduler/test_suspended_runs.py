@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from sqlalchemy import select, update
 
-from fl.aggregation.suspension import SuspendedError, Suspender
+from fl.aggregation.suspension import SuspendedError, Suspender, WindowWait
 from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -358,7 +358,7 @@ def test_suspended_runs_and_apps_continue_after_a_restore_from_a_backup(fleet, t
     app = app_runs.submit(fleet)
     fleet.tick()
     with Journal(fleet.journal(app), clock=fleet.time.clock) as journal, pytest.raises(SuspendedError):
-        Suspender(journal).suspend("training_window", ["berlin"], until_s=NOON_S + 10 * HOUR_S)
+        Suspender(journal).suspend(WindowWait(sites=["berlin"], until_s=NOON_S + 10 * HOUR_S, left_s=None))
     fleet.tick()
     assert fleet.queue() == [(0, name, NIGHTS), (0, app, NIGHTS)]
     backup.write(fleet.centre.home, tmp_path / "centre.backup", journals="unfinished")
