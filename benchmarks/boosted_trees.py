@@ -51,7 +51,7 @@ class Table:
 
 
 @dataclasses.dataclass(frozen=True)
-class Outcome:
+class SplitOutcome:
     """Both sides' test scores and CPU times on one split, and the size of each sum and of each request's tensors."""
 
     score: float
@@ -62,7 +62,7 @@ class Outcome:
     request_bytes: list[int]
 
 
-def run_split(table: Table, seed: int) -> Outcome:
+def run_split(table: Table, seed: int) -> SplitOutcome:
     """Fit and score both sides on one split."""
     stratify = table.target if table.is_binary else None
     inputs, test_inputs, target, test_target = train_test_split(
@@ -88,7 +88,7 @@ def run_split(table: Table, seed: int) -> Outcome:
         ended_s = time.process_time()
         pooled_predictions = pooled.decision_function(test_inputs) if table.is_binary else pooled.predict(test_inputs)
     score = roc_auc_score if table.is_binary else r2_score
-    return Outcome(
+    return SplitOutcome(
         score=float(score(test_target, task.predict(estimates.model, test))),
         pooled_score=float(score(test_target, pooled_predictions)),
         cpu_s=fitted_s - started_s,

@@ -29,7 +29,7 @@ from edge.egress.reader import Reader
 from edge.home import Home
 from edge.reports import egress_report as report
 from edge.request import SiteRequest
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.policy import reloading
 from fl.policy.templates import PRESETS
 from fl.privacy.ledger import Charge, Ledger, ledger_path
@@ -49,7 +49,7 @@ REQUEST = SiteRequest(
     app_digest="ab" * 32,
     is_run_file=True,
     is_builtin=True,
-    job=Job(
+    job=RunFileJob(
         request=Request(phase="train", round=1, attempt=1, seed=0),
         task={"name": "tabular", "features": list(COLUMNS[:-1]), "target": COLUMNS[-1]},
         training={},

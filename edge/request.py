@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fl.config._project import manifest
 from fl.errors import ConfigError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.protocol.study import Study
 
 
@@ -54,7 +54,7 @@ class SiteRequest:
     """Whether those can reach each other only through the site's own network."""
     confinement_obstacle: str = ""
     """Why this machine cannot confine its code."""
-    job: Job | None = None
+    job: RunFileJob | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""
 
 

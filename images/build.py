@@ -32,7 +32,7 @@ def output(command: list[str | Path]) -> str:
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
-def publish(recipe: Recipe, engine: engines.Engine, job: builder.Job) -> None:
+def publish(recipe: Recipe, engine: engines.Engine, job: builder.ImageBuild) -> None:
     """Write the results. The archive is last, because it marks them as up to date."""
     name = recipe.name + recipe.suffix
     target = cache_directory() / f"images/{name}.tar"

@@ -58,7 +58,7 @@ from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Model, SimulatedJob
 from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
 from simulations.outcome import SimulatedRun
@@ -479,7 +479,7 @@ class _Executors:
             stores=SiteStores.of(config, self.journal, self.directory),
         )
 
-    def _choose(self, jobs: Sequence[Job], model: Model) -> Executor:
+    def _choose(self, jobs: Sequence[SimulatedJob], model: Model) -> Executor:
         config = self.config
         # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
         if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
@@ -506,7 +506,7 @@ class _Executors:
         write(self.directory, choice)
         return executor
 
-    def _choose_secure(self, jobs: Sequence[Job], model: Model) -> Executor:
+    def _choose_secure(self, jobs: Sequence[SimulatedJob], model: Model) -> Executor:
         from simulations.engine.secure import SecureExecutor
 
         return SecureExecutor(self.sequential, self._choose, self.secure_sites)

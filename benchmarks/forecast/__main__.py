@@ -35,7 +35,7 @@ from server.store.tables import Round, RoundReply, Run, Site
 from server.views.forecast.backtest import backtest
 from server.views.forecast.estimate import forecast
 from server.views.forecast.recorder import ForecastRecorder
-from server.views.forecast.result import Outcome
+from server.views.forecast.result import ForecastOutcome
 
 MAX_ERROR = 0.2
 MAX_SECONDS = 10.0
@@ -129,7 +129,7 @@ def _num_reporting(store: Store) -> int:
         return session.query(Site).where(Site.report != "").count()
 
 
-def _stored(store: Store) -> tuple[dict[str, float], dict[str, Outcome]]:
+def _stored(store: Store) -> tuple[dict[str, float], dict[str, ForecastOutcome]]:
     """Return the durations of the finished runs that have a forecast, and the backtest's outcomes."""
     with store.read() as session:
         runs = session.query(Run).where(Run.forecast.is_not(None)).all()
@@ -139,7 +139,7 @@ def _stored(store: Store) -> tuple[dict[str, float], dict[str, Outcome]]:
 
 
 def _results(
-    fleet: cases.Fleet, rounds: dict[str, int], durations_s: dict[str, float], outcomes: dict[str, Outcome]
+    fleet: cases.Fleet, rounds: dict[str, int], durations_s: dict[str, float], outcomes: dict[str, ForecastOutcome]
 ) -> Iterator[Result]:
     for previous, name in zip(rounds, list(rounds)[1:], strict=False):
         baseline_error = durations_s[previous] / rounds[previous] * rounds[name] / durations_s[name] - 1

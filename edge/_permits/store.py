@@ -31,7 +31,7 @@ from fl.config import load, to_dict
 from fl.config._fields import field_values
 from fl.data.access import DataAccess
 from fl.errors import FLError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.policy import upgrade
 from fl.policy.loader import Policy
 from fl.protocol.port import Request
@@ -105,7 +105,7 @@ def read(home: Home, path: Path) -> Permit | None:
         described = fields["request"]
         described["study"] = Study.from_json(described["study"])
         if job := described["job"]:
-            described["job"] = Job(**job | {"request": Request(**job["request"])})
+            described["job"] = RunFileJob(**job | {"request": Request(**job["request"])})
         request = SiteRequest(**described)
         if not request.is_builtin:
             request = dataclasses.replace(request, bundle=_code_path(home, request).read_bytes())

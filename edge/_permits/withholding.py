@@ -6,7 +6,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from edge import egress
-from edge.egress._withheld import Outcome
+from edge.egress._withheld import WithheldOutcome
 from edge.egress.entries import _record_withheld
 from edge.home import Home
 from edge.request import SiteRequest
@@ -34,7 +34,7 @@ class Withheld:
         self._study_id = permit.study_id if permit else ""
         self._dataset = permit.dataset.name if permit else ""
 
-    def log(self, outcome: Outcome, reason: str) -> None:
+    def log(self, outcome: WithheldOutcome, reason: str) -> None:
         """Log what has become of it."""
         _record_withheld(self._home, self._request, outcome, reason, study_id=self._study_id)
 

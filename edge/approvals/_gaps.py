@@ -22,7 +22,7 @@ from fl.config._task_specs import kinds_in, tables_of
 from fl.data.column_mapping import as_values
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RefusedError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
@@ -128,7 +128,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
     if scope.app:
         with contextlib.suppress(OSError):
             bundle = store.bundle_path(home, scope.app).read_bytes()
-    job = Job(request=CheckData().request(round=0, attempt=1, seed=0), task=dict(scope.settings), training={})
+    job = RunFileJob(request=CheckData().request(round=0, attempt=1, seed=0), task=dict(scope.settings), training={})
     request = SiteRequest(
         study=dataclasses.replace(entry.study, project=scope.project, protection=scope.protection),
         run_id=0,

@@ -37,7 +37,7 @@ def conformance(
     site = state.site()
     if not as_json:
         console.say(f"{site.id}: running test tasks in {'pods' if site.pods else 'processes'}, for up to {timeout} s")
-    results = _conformance.run(state, _conformance.Request(timeout_s=timeout, checks_gpu=not no_gpu))
+    results = _conformance.run(state, _conformance.ConformanceOptions(timeout_s=timeout, checks_gpu=not no_gpu))
     return report_checks(results, as_json=as_json)
 
 

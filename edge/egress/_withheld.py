@@ -15,7 +15,7 @@ from fl.config.names import printable
 from fl.protocol.study import MAX_PURPOSE_CHARS
 
 EVENT = "withheld"
-Outcome = Literal["not_started", "stopped", "discarded", "unsent", "interrupted", "erased", "summable"]
+WithheldOutcome = Literal["not_started", "stopped", "discarded", "unsent", "interrupted", "erased", "summable"]
 MEANINGS = {
     "not_started": "the task did not start",
     "stopped": "the task was ended, and no result left",

@@ -199,7 +199,7 @@ def record_decision(
 
 
 def _record_withheld(
-    home: Home, request: SiteRequest, outcome: _withheld.Outcome, reason: str, *, study_id: str
+    home: Home, request: SiteRequest, outcome: _withheld.WithheldOutcome, reason: str, *, study_id: str
 ) -> None:
     """Log what was held back, after the edit that may have caused it; raises ``StorageError``."""
     entry = {

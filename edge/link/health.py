@@ -65,7 +65,9 @@ class Health:
         if not token or not hmac.compare_digest(authorization, b"Bearer " + token):
             return {"status": "the test needs conformance.token from the site's identity Secret"}, 401
         try:
-            checks = await asyncio.to_thread(_conformance.run, home, _conformance.Request(timeout_s=_CONFORMANCE_S))
+            checks = await asyncio.to_thread(
+                _conformance.run, home, _conformance.ConformanceOptions(timeout_s=_CONFORMANCE_S)
+            )
         except FLError as err:
             return {"status": err.message_with_hint}, 503
         return _conformance.as_document(checks), 200

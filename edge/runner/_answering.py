@@ -24,14 +24,14 @@ from edge.runner.clientapp import App, AppError
 from edge.runner.grant import Grant
 from edge.runner.inbox_source import InboxSource
 from edge.runner.notifications import DownloadError, Notifications
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.oversight import MAX_FAILURE_CHARS, Oversight
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies, datagrams
 from fl import disclosure
 from fl.errors import InputError, StorageError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
@@ -44,7 +44,7 @@ class _Admitted:
     """What an admitted task is run with."""
 
     app: App
-    job: Job | None
+    job: RunFileJob | None
     mount: Path | None
     step: RunStep
     gpu_left_s: float | None
@@ -193,7 +193,7 @@ class Answerer:
 
     def _execute(
         self, task: Task, oversight: Oversight, admitted: _Admitted, changes: ChangeCheck, watch: Watch
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Have the executor run the app."""
 
         def beat() -> None:
@@ -295,7 +295,7 @@ class Answerer:
             self._kept.keep(self._answered, oversight.release)
             oversight.pass_permit(_kept_replies.path_of(self._home, task.run_id, task.kind))
 
-    def _check(self, outcome: Outcome, oversight: Oversight, changes: ChangeCheck, watch: Watch) -> Outcome:
+    def _check(self, outcome: TaskOutcome, oversight: Oversight, changes: ChangeCheck, watch: Watch) -> TaskOutcome:
         """Check that the app's reply is valid and may leave; raises ``InputError`` if the site must refuse instead."""
         if outcome.refusal:
             raise outcome.refusal
@@ -310,7 +310,7 @@ class Answerer:
         oversight.hold_for_cohort()
         return dataclasses.replace(outcome, failure=changes.judge(oversight.release, beat=watch.beat))
 
-    def _accept(self, task: Task, outcome: Outcome, oversight: Oversight, state: AppState | None) -> str:
+    def _accept(self, task: Task, outcome: TaskOutcome, oversight: Oversight, state: AppState | None) -> str:
         """Commit the app's reply, or replace it with an error reply, and return a summary for the log."""
         if state and not outcome.failure:
             outcome = self._commit(state, oversight, outcome)
@@ -327,7 +327,7 @@ class Answerer:
         summary = f"answered with {outcome.raised}" if outcome.raised else "answered"
         return f"{summary} by app {task.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
 
-    def _commit(self, state: AppState, oversight: Oversight, outcome: Outcome) -> Outcome:
+    def _commit(self, state: AppState, oversight: Oversight, outcome: TaskOutcome) -> TaskOutcome:
         """Store the app's state with its reply. If that fails, the reply is discarded and the task has failed."""
         try:
             state.commit(self._answered, oversight.release)

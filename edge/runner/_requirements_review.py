@@ -86,7 +86,7 @@ def review(home: Home, entry: Entry) -> Review | None:
 
 
 def _ask_pod(home: Home, entry: Entry) -> Report:
-    request = _conformance.Request(timeout_s=POD_WITHIN_S, checks_gpu=False, study=entry.id)
+    request = _conformance.ConformanceOptions(timeout_s=POD_WITHIN_S, checks_gpu=False, study=entry.id)
     try:
         return Report.decode(_conformance.check_study(home, request))
     except FLError as err:

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from edge.runner.clientapp import App
 from edge.runner.grant import Grant
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from fl.protocol.requirements import Report
@@ -45,7 +45,7 @@ class TaskExecutor(Protocol):
         step: RunStep | None = None,
         grant: Grant | None = None,
         on_progress: Callable[[float | None], None] = ...,
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Run the app on one message. An exception from ``beat`` cancels the task and propagates.
 
         A task pod mounts only ``dataset_path``, or all volumes if it is ``None``. Tasks with the same non-empty

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from edge.runner._reuse import Reuse
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.run_step import RunStep
 from edge.status._round_times import Recorder, SiteRound
 from fl.protocol import _time_parts
@@ -46,7 +46,7 @@ class TaskTimer:
         yield
         self.lap("transfer")
 
-    def note_execution(self, outcome: Outcome, step: RunStep, reuse: Reuse) -> None:
+    def note_execution(self, outcome: TaskOutcome, step: RunStep, reuse: Reuse) -> None:
         """Divide the time since the previous call. The outcome's times come from the app's process, so check them."""
         measured_s = time.monotonic() - self._since
         for part, seconds in _time_parts.checked(outcome.times, _time_parts.TASK_PARTS, measured_s).items():
@@ -75,7 +75,7 @@ class TaskTimer:
         return self.parts_s
 
 
-def _process_after(outcome: Outcome, reuse: Reuse) -> tuple[Process, str]:
+def _process_after(outcome: TaskOutcome, reuse: Reuse) -> tuple[Process, str]:
     """Return what became of a task's process, and for the owner why it was not kept."""
     if reuse.obstacle or reuse.latent_obstacle:
         return Process.ENDED, reuse.obstacle or reuse.latent_obstacle

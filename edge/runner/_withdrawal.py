@@ -6,14 +6,14 @@ import time
 from collections.abc import Callable
 
 from edge._permits.permit import CHECK_EVERY_S, Verdict
-from edge.egress._withheld import Outcome
+from edge.egress._withheld import WithheldOutcome
 from fl.errors import InputError
 
 
 class WithdrawnError(Exception):
     """The owner no longer allows the current task. It is not an ``FLError``, which an executor would handle."""
 
-    def __init__(self, refusal: InputError, outcome: Outcome) -> None:
+    def __init__(self, refusal: InputError, outcome: WithheldOutcome) -> None:
         super().__init__(refusal.message)
         self.refusal = refusal
         self.outcome = outcome
@@ -48,12 +48,12 @@ class Watch:
         self._beat()
         self.check_if_due("stopped")
 
-    def check_if_due(self, outcome: Outcome) -> None:
+    def check_if_due(self, outcome: WithheldOutcome) -> None:
         """Check, at most once in an interval. It raises only once, so that it does not interrupt the clean-up."""
         if not self._is_withdrawn and time.monotonic() >= self._due_at:
             self._check(outcome)
 
-    def wait_until_allowed(self, outcome: Outcome) -> None:
+    def wait_until_allowed(self, outcome: WithheldOutcome) -> None:
         """Check now, and wait while an owner's file is invalid."""
         if obstacle := self._check(outcome):
             self._say(f"the task waits: {obstacle}")
@@ -61,7 +61,7 @@ class Watch:
             self._wait()
             obstacle = self._check(outcome)
 
-    def _check(self, outcome: Outcome) -> str:
+    def _check(self, outcome: WithheldOutcome) -> str:
         verdict = self._decide()
         self._due_at = time.monotonic() + CHECK_EVERY_S
         if verdict.refusal:

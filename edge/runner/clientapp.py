@@ -31,7 +31,7 @@ from fl.errors import ConfigError, TaskError
 from fl.flower import files, records
 from fl.flower._error_location import with_allowed_location
 from fl.flower.node import RELEASE, read_release
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.flower.wire import messages, moved
 from fl.flower.wire.apps import LoadError, clientapp_of, load_object
 from fl.flower.wire.messages import CRASHED
@@ -69,7 +69,7 @@ class App:
     task: str = dataclasses.field(default="", kw_only=True)
     """The import path of the custom task that the current request names, if any."""
 
-    def for_job(self, job: Job | None) -> App:
+    def for_job(self, job: RunFileJob | None) -> App:
         """Return the app with a job's custom task."""
         name = str(job.task.get("name")) if job and self.reference == RUN_FILE_APP else ""
         return dataclasses.replace(self, task=name if ":" in name else "")
@@ -140,7 +140,7 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         raise AppError(f"the app names no clientapp: {err}") from err
 
 
-def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job: Job | None) -> SiteRequest:
+def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job: RunFileJob | None) -> SiteRequest:
     """Add to a request what its app and its message show, without running any of the app's code."""
     is_run_file = app.reference == RUN_FILE_APP
     job = job if is_run_file else None
@@ -173,7 +173,7 @@ def _has_no_code(bundle: bytes) -> bool:
         return False
 
 
-def job_of(task: Task, objects: Mapping[str, bytes]) -> Job | None:
+def job_of(task: Task, objects: Mapping[str, bytes]) -> RunFileJob | None:
     """Return the job in a message of a run file, decoded as the task will decode it; ``None`` for any other message."""
     request = messages.config_record(task.message_id, objects, "request")
     try:
@@ -320,7 +320,7 @@ def write_empty(path: Path, task: Task) -> None:
     _write_reply(path, messages.empty_reply(task.message), None)
 
 
-def write_requirements(path: Path, task: Task, report: Report, *, job: Job | None = None) -> None:
+def write_requirements(path: Path, task: Task, report: Report, *, job: RunFileJob | None = None) -> None:
     """Write the site's report on the app's requirements on behalf of the app, or of a run file's ``job``."""
     reply = messages.empty_reply(task.message)
     if job:

@@ -9,7 +9,7 @@ from fl.errors import RefusedError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class TaskOutcome:
     """The result and resource usage of a task execution."""
 
     failure: str

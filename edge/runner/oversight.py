@@ -46,7 +46,14 @@ from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
 from fl.flower.node import _INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
-from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
+from fl.flower.records import (
+    RunFileJob,
+    _read_keep_loaded,
+    _read_min_cell,
+    _read_sent_base,
+    read_split,
+    request_content,
+)
 from fl.flower.wire import heads, messages
 from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
@@ -173,7 +180,7 @@ class Oversight:
         return usage.gpu_left_s()
 
     def admit(
-        self, app: App, context: bytes, job: Job | None, *, configs: Mapping[str, bytes] | None = None
+        self, app: App, context: bytes, job: RunFileJob | None, *, configs: Mapping[str, bytes] | None = None
     ) -> tuple[bytes, Path | None]:
         """Admit the task.
 

@@ -25,7 +25,7 @@ from fl.worker.state_store import ANSWER, DirectoryStore, run_key
 from fl.worker.state_versions import HISTORIES, INDEX, StateVersions
 
 if TYPE_CHECKING:
-    from fl.flower.records import Job
+    from fl.flower.records import RunFileJob
 
 UNNAMED_DATASET = "_default"
 """The directory of a site that declares no datasets. No dataset can have this name."""
@@ -46,7 +46,7 @@ SWEEP_INTERVAL_S = 3600.0
 
 
 def for_task(
-    home: Home, dataset: str, job: Job, message_id: str, configs: Mapping[str, bytes], name: str = ""
+    home: Home, dataset: str, job: RunFileJob, message_id: str, configs: Mapping[str, bytes], name: str = ""
 ) -> TaskState:
     """Return the state of an admitted task of a run file."""
     from fl.flower import records  # not at the top, because the owner's commands do not need Flower

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from edge._permits import store
 from edge._permits.withholding import Withheld
-from edge.egress._withheld import Outcome, note_open_sums
+from edge.egress._withheld import WithheldOutcome, note_open_sums
 from edge.home import Home
 from edge.runner.app_state_store import REPLY
 from edge.runner.record import Record
@@ -63,7 +63,7 @@ def erase(home: Home, say: Callable[[str], None]) -> None:
     say(f"{REASON}: its tasks were ended, and its temporary files, work directories and unsent replies were erased")
 
 
-def _unfinished(home: Home) -> Iterator[tuple[Withheld, Outcome]]:
+def _unfinished(home: Home) -> Iterator[tuple[Withheld, WithheldOutcome]]:
     claimed = Record(home.path / "runner" / "task.json").read()
     if claimed and not claimed.is_logged:
         yield Withheld(home, None, claimed.task.run_id, claimed.task.kind), "stopped"

@@ -37,7 +37,7 @@ NO_MEMORY = "a run's task may need the rest of the container's memory"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ConformanceOptions:
     """The options of one test."""
 
     timeout_s: float
@@ -77,7 +77,7 @@ def as_document(checks: Sequence[Check]) -> dict[str, Any]:
     return {"ok": has_passed, "checks": [dataclasses.asdict(check) for check in checks]}
 
 
-def run(home: Home, request: Request) -> list[Check]:
+def run(home: Home, request: ConformanceOptions) -> list[Check]:
     """Run the test in the site's task mode.
 
     Raises:
@@ -98,7 +98,7 @@ def run(home: Home, request: Request) -> list[Check]:
     return [Check(**result) for result in results]
 
 
-def check_study(home: Home, request: Request) -> str:
+def check_study(home: Home, request: ConformanceOptions) -> str:
     """Return a task pod's encoded report on the requirements of ``request.study``.
 
     Raises:
@@ -122,7 +122,7 @@ def _exclusive_work(home: Home) -> Iterator[None]:
             shutil.rmtree(work, ignore_errors=True)
 
 
-def _run_in_processes(home: Home, request: Request) -> bytes:
+def _run_in_processes(home: Home, request: ConformanceOptions) -> bytes:
     options = json.dumps(dataclasses.asdict(request))
     argv = processes.python("edge.runner._conformance", str(home.path.resolve()), options)
     environment = supernode.runner_environment(home, home.site())
@@ -131,7 +131,7 @@ def _run_in_processes(home: Home, request: Request) -> bytes:
     return (work_directory(home) / RESULTS).read_bytes()
 
 
-def _ask_runner(home: Home, request: Request, *, runner_within_s: float = RUNNER_WITHIN_S) -> bytes:
+def _ask_runner(home: Home, request: ConformanceOptions, *, runner_within_s: float = RUNNER_WITHIN_S) -> bytes:
     deadline = time.monotonic() + min(runner_within_s, request.timeout_s)
     with socket.socket(socket.AF_UNIX) as connection, socket_name(home.path / SOCKET) as name:
         while connection.connect_ex(name) != 0:

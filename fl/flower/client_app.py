@@ -125,7 +125,7 @@ def _answer(message: Message, context: Context) -> Reply:
         return worker.answer(job.request, arrays, payload, state)
 
 
-def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
+def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
     """Return a job's task, and what the process keeps for it."""
     name = job.task["name"]
     is_custom = ":" in name

@@ -318,7 +318,7 @@ class GridSites:
             key = ("" if site_request is request else site, payload, rounding, state)
             if key not in contents:
                 contents[key] = records.encode_job(
-                    records.Job(request=site_request, task=self._task, training=self._training),
+                    records.RunFileJob(request=site_request, task=self._task, training=self._training),
                     None,
                     payload,
                     files=True,

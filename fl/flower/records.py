@@ -56,7 +56,7 @@ class MalformedRecordError(FLError):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class RunFileJob:
     """A request, with the tables of the run file that the site needs to handle it."""
 
     request: Request
@@ -74,7 +74,7 @@ class Packed:
 
 
 def encode_job(
-    job: Job,
+    job: RunFileJob,
     model: Packed | None,
     payload: bytes = b"",
     *,
@@ -133,7 +133,7 @@ def encode_job(
     return content
 
 
-def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
+def decode_job(content: RecordDict) -> tuple[RunFileJob, Arrays | None, bytes]:
     """Return a message's job, its model if any, and its secure aggregation payload.
 
     Raises:
@@ -143,7 +143,7 @@ def decode_job(content: RecordDict) -> tuple[Job, Arrays | None, bytes]:
         fields = json.loads(str(content.config_records["request"]["job"]))
         if split_categories := content.config_records["request"].get(_SPLIT_CATEGORIES):
             fields["task"][_SPLIT_CATEGORIES] = json.loads(str(split_categories))
-        job = Job(request=Request(**fields["request"]), task=fields["task"], training=fields["training"])
+        job = RunFileJob(request=Request(**fields["request"]), task=fields["task"], training=fields["training"])
         layout = read_layout(content, "request")
     except (KeyError, TypeError, ValueError) as err:
         raise MalformedRecordError(f"not a request of fedfleet: {err!r}") from err

@@ -1,4 +1,4 @@
-"""A request as the policy's checks see it. The pipeline decodes it once, into its subclass ``Job``."""
+"""A request as the policy's checks see it. The pipeline decodes it once, into its subclass ``WorkerJob``."""
 
 from __future__ import annotations
 

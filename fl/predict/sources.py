@@ -24,7 +24,7 @@ from fl.data.tables.batches import BATCH_ROWS, Batch, Selection, read_batches
 from fl.data.tables.csv_format import detect_format, scan
 from fl.data.tables.features import read_feature
 from fl.data.tables.row_reader import RowReader
-from fl.data.tables.rules import ColumnRules, Request
+from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.texts import normalise_text, read_texts
 from fl.errors import InputError, TaskError
 from fl.predict.encoding import Encoder, decode_image, encode_tensor
@@ -122,9 +122,9 @@ class Sources:
         batch = Batch(columns=cells, kept={}, rows=np.arange(1, count + 1))
         return selection.kept, self._convert(_IN_MEMORY, iter([batch]), arrays) if count else iter(())
 
-    def _request(self) -> Request:
+    def _request(self) -> ReaderArguments:
         settings = self._schema.settings
-        return Request(
+        return ReaderArguments(
             columns=self._wanted,
             numbers=self._schema.reader.numbers,
             separator=settings.separator,

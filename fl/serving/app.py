@@ -14,7 +14,7 @@ from fl import __version__
 from fl.serving import status
 from fl.serving._access_log import Access, AccessLog
 from fl.serving._credentials import UNNAMED, Tokens, authorise
-from fl.serving.inference import Engine, Job
+from fl.serving.inference import Engine, InferenceJob
 from fl.serving.metrics import Metrics
 from fl.serving.protocol import RequestError, Response
 from fl.serving.repository import Repository
@@ -75,7 +75,7 @@ class Api:
         try:
             exchange.check()
             if route and route[3] == "infer" and scope["method"] == "POST":
-                response = await self._infer(Job(route[1], route[2]), exchange, access)
+                response = await self._infer(InferenceJob(route[1], route[2]), exchange, access)
             else:
                 if path not in _HEALTH:
                     access.token = authorise(exchange.headers, self._tokens)
@@ -146,7 +146,7 @@ class Api:
         numbers = [str(available.number) for available in model.available]
         return Response.of({"name": name, "versions": numbers, **version.schema.metadata()})
 
-    async def _infer(self, job: Job, exchange: _Exchange, access: Access) -> Response:
+    async def _infer(self, job: InferenceJob, exchange: _Exchange, access: Access) -> Response:
         began_s, headers = time.perf_counter(), exchange.headers
         try:
             access.token = authorise(headers, self._tokens)
@@ -162,7 +162,7 @@ class Api:
         access.version, access.rows = job.version, job.rows
         return response
 
-    async def _read_and_submit(self, job: Job, receive: Receive) -> Response:
+    async def _read_and_submit(self, job: InferenceJob, receive: Receive) -> Response:
         parts: list[bytes] = []
         size_bytes, has_more = 0, True
         try:

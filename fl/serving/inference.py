@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from fl.errors import FLError, InputError
 from fl.predict.manifest import Manifest
 from fl.predict.predictor import Predictor
-from fl.serving.protocol import Request, RequestError, Response
+from fl.serving.protocol import InferenceRequest, RequestError, Response
 from fl.serving.repository import Model, ModelVersion, Repository
 from fl.serving.status import LATENCY_BOUNDS_MS
 
@@ -38,7 +38,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 
 @dataclasses.dataclass(slots=True)
-class Job:
+class InferenceJob:
     """An inference request. ``version`` and ``rows`` are filled in for the metrics as they become known."""
 
     name: str
@@ -71,8 +71,8 @@ class Engine:
 
     def __init__(self, repository: Repository, *, max_queue: int, max_rows: int) -> None:
         self._repository, self._max_queue, self._max_rows = repository, max_queue, max_rows
-        self._jobs: queue.SimpleQueue[tuple[Job, asyncio.Future[Response]] | None] = queue.SimpleQueue()
-        self._copies: queue.SimpleQueue[tuple[ModelVersion, Request, Arrays] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[InferenceJob, asyncio.Future[Response]] | None] = queue.SimpleQueue()
+        self._copies: queue.SimpleQueue[tuple[ModelVersion, InferenceRequest, Arrays] | None] = queue.SimpleQueue()
         self.queue_length = 0
         """Requests that wait or run. Only the event loop changes it."""
 
@@ -86,7 +86,7 @@ class Engine:
         self._jobs.put(None)
         self._copies.put(None)
 
-    async def submit(self, job: Job) -> Response:
+    async def submit(self, job: InferenceJob) -> Response:
         """Queue a request and return its response.
 
         Raises:
@@ -116,7 +116,7 @@ class Engine:
                 future.get_loop().call_soon_threadsafe(_resolve, future, response)
             del item, job, future, response  # do not keep a request's data while idle
 
-    def _infer(self, job: Job) -> Response:
+    def _infer(self, job: InferenceJob) -> Response:
         model = self._repository.model(job.name)
         model.used_s = time.monotonic()
         version, predictor = _loaded_version(model, job.number)
@@ -168,7 +168,7 @@ def _loaded_version(model: Model, number: str | None) -> tuple[ModelVersion, Pre
             continue
 
 
-def _score(predictor: Predictor, request: Request) -> _Score:
+def _score(predictor: Predictor, request: InferenceRequest) -> _Score:
     """Encode and run a request.
 
     Raises:
@@ -217,7 +217,7 @@ def _count_unknown(version: ModelVersion, encoded: Arrays) -> list[str]:
 
 
 def _failure(
-    model: Model, version: ModelVersion, predictor: Predictor, request: Request, score: _Score
+    model: Model, version: ModelVersion, predictor: Predictor, request: InferenceRequest, score: _Score
 ) -> RequestError:
     """Attribute a failed run to the request or to the version, and return the client's error."""
     if large := _overflowing_input(predictor, score.encoded, request.rows):
@@ -251,7 +251,7 @@ def _overflowing_input(predictor: Predictor, encoded: Arrays, rows: int) -> str 
     return None if _run(predictor, {**encoded, **clipped}, rows).failure else max(large, key=large.__getitem__)
 
 
-def _also_fails(previous: ModelVersion, request: Request) -> bool:
+def _also_fails(previous: ModelVersion, request: InferenceRequest) -> bool:
     """Return whether the retained version fails on a request too, so that a rollback would not help."""
     try:
         return previous.state == "ready" and _score(previous.load(), request).failure is not None
@@ -259,7 +259,7 @@ def _also_fails(previous: ModelVersion, request: Request) -> bool:
         return False
 
 
-def _compare(shadow: ModelVersion, request: Request, expected: Arrays) -> None:
+def _compare(shadow: ModelVersion, request: InferenceRequest, expected: Arrays) -> None:
     """Score a copy of a request with the shadow version, and compare the result with the active version's."""
     predictor, counters = shadow.load(), shadow.counters
     score = _score(predictor, request)

@@ -57,7 +57,7 @@ class RequestError(Exception):
 
 
 @dataclasses.dataclass(slots=True)
-class Request:
+class InferenceRequest:
     """A parsed inference request.
 
     Attributes:
@@ -114,7 +114,7 @@ class Schema:
             outputs[1]["parameters"] = {"classes": list(self._classes)}
         return {"platform": "onnx_onnxv1", "inputs": list(map(_describe, self._inputs.values())), "outputs": outputs}
 
-    def parse(self, body: bytes, json_bytes: int | None, max_rows: int) -> Request:
+    def parse(self, body: bytes, json_bytes: int | None, max_rows: int) -> InferenceRequest:
         """Parse a request.
 
         Args:
@@ -154,12 +154,12 @@ class Schema:
         if offset != len(binary):
             raise RequestError(f"the body has {len(binary) - offset} bytes of binary data that belong to no input")
         columns |= {name: [None] * rows for name in self._inputs if name not in columns}
-        request = Request(request_id, columns, rows, self._requested_outputs(document))
+        request = InferenceRequest(request_id, columns, rows, self._requested_outputs(document))
         if self._has_tensor_outputs:
             self._check_response_size(request, max(lengths))
         return request
 
-    def _check_response_size(self, request: Request, length: int) -> None:
+    def _check_response_size(self, request: InferenceRequest, length: int) -> None:
         """Bound the outputs before they are computed. A variable axis counts as long as the longest of the inputs."""
         sizes = {
             name: request.rows * math.prod(length if size == -1 else size for size in shape[1:])
@@ -174,7 +174,7 @@ class Schema:
 
     def respond(
         self,
-        request: Request,
+        request: InferenceRequest,
         outputs: Mapping[str, NDArray[Any]],
         name: str,
         version: int,

@@ -36,7 +36,7 @@ from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import RESULT, evaluate
 from fl.tasks.trainer import _ranks
 from fl.tasks.trainer._selection import trainer_of
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ _LOCAL = "local"
 """Stands for the digest of the local model."""
 
 
-def train(job: Job, operation: _TrainBaseline) -> Result:
+def train(job: WorkerJob, operation: _TrainBaseline) -> Result:
     """Train the local model up to a round. After the last one, store and evaluate it."""
     section = load(BaselineSection, operation.settings, table="baseline")
     if section.rounds is None or not 1 <= operation.through <= section.rounds <= operation.schedule_rounds:
@@ -64,7 +64,7 @@ def train(job: Job, operation: _TrainBaseline) -> Result:
     return _unless_private(job, functools.partial(_train, job, operation, section), remember)
 
 
-def compare(job: Job, operation: _CompareBaseline) -> Result:
+def compare(job: WorkerJob, operation: _CompareBaseline) -> Result:
     """Evaluate the federated model, and store its comparison with the local one."""
     stored = SiteComparison(
         model=_digest(job.model), directions=dict(operation.directions), is_selected=operation.is_selected
@@ -76,7 +76,7 @@ def compare(job: Job, operation: _CompareBaseline) -> Result:
     return _unless_private(job, functools.partial(_compare, job, operation, stored), remember)
 
 
-def _unless_private(job: Job, work: Callable[[], int], remember: Callable[[str], None]) -> Result:
+def _unless_private(job: WorkerJob, work: Callable[[], int], remember: Callable[[str], None]) -> Result:
     """Do the work, whose rows are only for the egress log. A private run's failure goes to ``remember``."""
     try:
         return Result(rows=work())
@@ -88,7 +88,7 @@ def _unless_private(job: Job, work: Callable[[], int], remember: Callable[[str],
         return Result()
 
 
-def _site(job: Job) -> Site:
+def _site(job: WorkerJob) -> Site:
     """Return the site with the split of the rounds. An invalid row that a private sum ignores is left out."""
     if not job.private:
         return job.site
@@ -98,7 +98,7 @@ def _site(job: Job) -> Site:
     return dataclasses.replace(job.private.site, state=job.site.state, access=access)
 
 
-def _train(job: Job, operation: _TrainBaseline, section: BaselineSection) -> int:
+def _train(job: WorkerJob, operation: _TrainBaseline, section: BaselineSection) -> int:
     site = _site(job)
     training = section.apply(job.training)
     initial_model = _digest(job.model)
@@ -124,14 +124,14 @@ def _train(job: Job, operation: _TrainBaseline, section: BaselineSection) -> int
     return progress.num_examples
 
 
-def _start_afresh(job: Job) -> None:
+def _start_afresh(job: WorkerJob) -> None:
     """Drop what a kept process holds of the other model's training."""
     trainer_of(job.task).restart()
     if run := _kept.run_of(job.task):
         run.forget_data()
 
 
-def _observe(job: Job, arrays: Arrays, site: Site, training: TrainingConfig) -> Observation:
+def _observe(job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig) -> Observation:
     with use_site(site):
         evaluation = functools.partial(evaluate, job.task, arrays, site, training)
         observation = observe(job.task, site, training.metrics or (), evaluation)
@@ -172,7 +172,7 @@ def _facts(observation: Observation) -> dict[str, Any]:
     }
 
 
-def _compare(job: Job, operation: _CompareBaseline, stored: SiteComparison) -> int:
+def _compare(job: WorkerJob, operation: _CompareBaseline, stored: SiteComparison) -> int:
     site = _site(job)
     _start_afresh(job)
     observation = _observe(job, job.model, site, job.training)

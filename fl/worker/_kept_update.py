@@ -39,7 +39,7 @@ from fl.tasks.interface.state import StateArrays
 from fl.tasks.runtime._file_changes import metadata_digest
 from fl.worker import state_file
 from fl.worker._update_slot import UPDATE, Offer
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 from fl.worker.state_store import Content, StateStore
 from fl.worker.state_versions import StoredState
 
@@ -83,7 +83,7 @@ class KeptUpdate(Closing):
         self._round = config.run_id, config.round, config.schema, model_digest.hex()
         self._cohort = sorted(cohort)
 
-    def result(self, job: Job, compute: Callable[[Job], Result]) -> Result:
+    def result(self, job: WorkerJob, compute: Callable[[WorkerJob], Result]) -> Result:
         """Return the kept result if it may be used, or else compute the result for ``keep``.
 
         Raises:
@@ -118,7 +118,7 @@ class KeptUpdate(Closing):
         """Delete the file."""
         self._store.delete(UPDATE)
 
-    def _inputs(self, job: Job) -> bytes | None:
+    def _inputs(self, job: WorkerJob) -> bytes | None:
         """Return a digest of what the training depends on; ``None`` if a change of the data could be missed."""
         assert self._round
         data = metadata_digest(job.site.data_dir) if job.site.data_dir else ""
@@ -148,7 +148,7 @@ class KeptUpdate(Closing):
         }
         self._new = inputs, {"update": result.arrays}, copy.deepcopy(facts)
 
-    def _reuse(self, job: Job, inputs: bytes) -> Result | None:
+    def _reuse(self, job: WorkerJob, inputs: bytes) -> Result | None:
         """Return the kept result, and repeat the other effects of its training."""
         values = state_file.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)), is_authenticated=True)
         if values is None:

@@ -42,7 +42,7 @@ from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.updates.variables import Variable
 from fl.updates.weigh import rounded_up
 from fl.worker import _baseline, initial_model
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
 
@@ -60,7 +60,7 @@ def training_config_for(
     return load(TrainingConfig, {**to_dict(training), **overrides}, table="training") if overrides else training
 
 
-def compute(job: Job) -> Result:
+def compute(job: WorkerJob) -> Result:
     """The exact result of a job; for a private one, the clipped sum without noise.
 
     Raises:
@@ -82,7 +82,7 @@ def compute(job: Job) -> Result:
     return dataclasses.replace(result, is_counted=False) if uncounted_parts else result
 
 
-def _compute(job: Job) -> Result:
+def _compute(job: WorkerJob) -> Result:
     trainer = trainer_of(job.task)
     trainer.require(*_needed_features(job))
     match job.operation:
@@ -116,7 +116,7 @@ def _compute(job: Job) -> Result:
     raise ConfigError(f"this site cannot compute {type(job.operation).__name__}", public=True)
 
 
-def _needed_features(job: Job) -> list[Feature]:
+def _needed_features(job: WorkerJob) -> list[Feature]:
     needed = features_of(job.training)
     if job.private:
         needed.append(privacy_feature(job.private.terms.protects))
@@ -125,7 +125,7 @@ def _needed_features(job: Job) -> list[Feature]:
     return needed
 
 
-def _ping(job: Job, operation: operations.Ping) -> Result:
+def _ping(job: WorkerJob, operation: operations.Ping) -> Result:
     report: dict[str, float | str] = {}
     if operation.with_max_clip:
         report[MAX_CLIP] = job.policy.secagg.max_clip
@@ -134,7 +134,7 @@ def _ping(job: Job, operation: operations.Ping) -> Result:
     return Result(report=report)
 
 
-def _check_data(job: Job, with_counts: bool) -> Result:
+def _check_data(job: WorkerJob, with_counts: bool) -> Result:
     check = Readiness(
         with_numbers=with_counts and request_checks.allows_counts(job), _is_analysis=isinstance(job.task, Analysis)
     )
@@ -153,7 +153,7 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     return Result(report=report, withheld=refusal)
 
 
-def _rounded_weight(job: Job) -> Result:
+def _rounded_weight(job: WorkerJob) -> Result:
     dataset = None
     num_examples = trainer_of(job.task).stated_count(job.site)
     if num_examples is None:
@@ -165,7 +165,7 @@ def _rounded_weight(job: Job) -> Result:
     return Result(vector_P=placeholder_P, num_examples=rounded_up(weight), rows=num_examples)
 
 
-def _count_classes(job: Job, operation: operations.CountClasses, trainer: Trainer) -> Result:
+def _count_classes(job: WorkerJob, operation: operations.CountClasses, trainer: Trainer) -> Result:
     num_classes = trainer.stated_classes(job.site, job.training)
     if num_classes is None:
         rows, sums = _class_sums(job, only_number=operation.only_number)
@@ -181,7 +181,7 @@ def _count_classes(job: Job, operation: operations.CountClasses, trainer: Traine
     return Result(vector_P=np.zeros(1, np.float32), num_examples=weight, metrics=means, rows=rows)
 
 
-def _class_sums(job: Job, *, only_number: bool = False) -> tuple[int, dict[str, float]]:
+def _class_sums(job: WorkerJob, *, only_number: bool = False) -> tuple[int, dict[str, float]]:
     num_examples, sums = count_classes(job.task, job.site)
     minimums.check(job, "training", num_examples)
     if only_number:  # no count leaves, so none is suppressed
@@ -191,7 +191,7 @@ def _class_sums(job: Job, *, only_number: bool = False) -> tuple[int, dict[str, 
     return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
 
 
-def _evaluate(job: Job, operation: operations.Evaluate | operations.EvaluatePersonalised) -> Result:
+def _evaluate(job: WorkerJob, operation: operations.Evaluate | operations.EvaluatePersonalised) -> Result:
     with score_bins.using(operation.score_edges):
         evaluated, withheld = _allowed_evaluation(job)
     undefined = pooled.undefined(job.training.metrics or (), evaluated.sums).intersection(not_finite(evaluated.metrics))
@@ -201,7 +201,7 @@ def _evaluate(job: Job, operation: operations.Evaluate | operations.EvaluatePers
     return Result(num_examples=num_examples, metrics=metrics, sums=sums, rows=num_examples, withheld=withheld)
 
 
-def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
+def _allowed_evaluation(job: WorkerJob) -> tuple[EvaluationResult, str]:
     """Evaluate the model; return what the policy allows of it, and the reason if something is withheld.
 
     The evaluation set is the smaller part of the data, so a site may have enough rows to train but not to evaluate.
@@ -230,7 +230,7 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
     return suppress_evaluation(evaluated, names, min_cell, is_masked=job.is_masked, people=people), ""
 
 
-def _train(job: Job, operation: Train) -> Result:
+def _train(job: WorkerJob, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
     training = training_config_for(job.request, job.training, job.site.id, operation=operation)
     if operation.work:
@@ -269,7 +269,7 @@ def _train(job: Job, operation: Train) -> Result:
     )
 
 
-def _masked_evaluation(job: Job, operation: Train) -> tuple[dict[str, float], str]:
+def _masked_evaluation(job: WorkerJob, operation: Train) -> tuple[dict[str, float], str]:
     """Return the side values of the evaluation, and why anything is withheld. A failure does not cost the update."""
     try:
         evaluated, withheld = _allowed_evaluation(job)
@@ -285,7 +285,7 @@ def _masked_evaluation(job: Job, operation: Train) -> tuple[dict[str, float], st
     return round_metrics.of_evaluation(rows, evaluated.metrics, evaluated.sums, listed, operation.classes), withheld
 
 
-def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:
+def _data_parallel(job: WorkerJob, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:
     """Return a context that the owner's number of ranks executes, and that yields the rank."""
     trainer = trainer_of(job.task)
     if trainer.starts_own_ranks:
@@ -297,8 +297,8 @@ def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractCon
 
 
 def receive_variables(
-    job: Job, operation: Train, training: TrainingConfig
-) -> tuple[Job, StrategyVariables | None, Sequence[TrainingHook]]:
+    job: WorkerJob, operation: Train, training: TrainingConfig
+) -> tuple[WorkerJob, StrategyVariables | None, Sequence[TrainingHook]]:
     """Return the job with the model alone, the variables if the request has any, and the hooks for this round."""
     if not operation.variables:
         return job, None, ()
@@ -310,7 +310,7 @@ def receive_variables(
     return dataclasses.replace(job, arrays=variables.model), variables, hooks
 
 
-def _personalise(job: Job, operation: operations.Personalise) -> Result:
+def _personalise(job: WorkerJob, operation: operations.Personalise) -> Result:
     training, site = job.training, job.site
     if operation.class_weights:
         training = load(
@@ -326,7 +326,7 @@ def _personalise(job: Job, operation: operations.Personalise) -> Result:
     return Result(rows=max(rows, default=0))  # only for the egress log
 
 
-def _sum_gradients(job: Job) -> Result:
+def _sum_gradients(job: WorkerJob) -> Result:
     assert job.private
     _ranks.decline("the run has [privacy]")
     summed, division = job.private.sum_gradients(job.request, job.model)
@@ -342,13 +342,13 @@ def _sum_gradients(job: Job) -> Result:
     )
 
 
-def _query(job: Job) -> Result:
+def _query(job: WorkerJob) -> Result:
     numbers_P = job.query.answer(job.task, job.site, job.training, job.arrays)
     rows, people = job.query.examples(numbers_P)
     return Result(vector_P=numbers_P, num_examples=int(job.is_masked), rows=rows, people=people)
 
 
-def _bounded_query(job: Job) -> Result:
+def _bounded_query(job: WorkerJob) -> Result:
     assert job.private
     vector_P, num_units, rows = job.private.sum_query(job.request, job.query, job.arrays)
     people = num_units if job.private.terms.protects == "patient" else None

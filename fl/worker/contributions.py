@@ -20,7 +20,7 @@ from fl.secagg import sidevector
 from fl.secagg.config import RoundConfig
 from fl.secagg.site_state import NONCE_BYTES
 from fl.updates import LocalUpdate
-from fl.worker.job import Job
+from fl.worker.job import WorkerJob
 
 
 class Contribution:
@@ -31,7 +31,7 @@ class Contribution:
             not depend on them. Empty if the sum counts no contributors.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: WorkerJob) -> None:
         self._job = job
         self.token = ""
 

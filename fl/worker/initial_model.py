@@ -27,10 +27,10 @@ from fl.tasks.trainer._torch_trainer import TorchTrainer
 from fl.tasks.weights import provenance
 from fl.tasks.weights.frozen import LOCAL, base_of
 from fl.tasks.weights.outline import Outline, without_digest
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 
 
-def send_whole(job: Job, operation: operations.Initialise | operations.FetchBase, trainer: Trainer) -> Result:
+def send_whole(job: WorkerJob, operation: operations.Initialise | operations.FetchBase, trainer: Trainer) -> Result:
     """Return all tensors without masks. If they may depend on the data, the policy has allowed an unmasked result."""
     rows = _checked_rows(job, trainer) if provenance.may_depend_on_data(job.task, job.site) else 0
     if isinstance(operation, operations.FetchBase):
@@ -39,7 +39,7 @@ def send_whole(job: Job, operation: operations.Initialise | operations.FetchBase
     return Result(arrays=arrays, rows=rows, report=_integers(job, arrays, trainer))
 
 
-def answer(job: Job, step: operations.InitialStep, trainer: Trainer) -> Result:
+def answer(job: WorkerJob, step: operations.InitialStep, trainer: Trainer) -> Result:
     """Return the result of a step that sends no tensor of this site alone."""
     match step:
         case operations.DescribeModel():
@@ -54,7 +54,7 @@ def answer(job: Job, step: operations.InitialStep, trainer: Trainer) -> Result:
     raise ConfigError(f"this site cannot compute {type(step).__name__}", public=True)
 
 
-def subjects(job: Job) -> tuple[str, ...]:
+def subjects(job: WorkerJob) -> tuple[str, ...]:
     """Return the subject of a masked mean of tensors, because two whose cohorts differ by one site would reveal it."""
     if not isinstance(job.operation, operations.AverageModels) or job.arrays is None:
         return ()
@@ -62,14 +62,14 @@ def subjects(job: Job) -> tuple[str, ...]:
     return (differencing.training_subject(differencing.INITIAL_TENSORS, job.site.access.dataset, names),)
 
 
-def _build(job: Job, step: operations.InitialStep, trainer: Trainer) -> dict[str, F32]:
+def _build(job: WorkerJob, step: operations.InitialStep, trainer: Trainer) -> dict[str, F32]:
     if step.base:
         return trainer.whole_model(step.base) or {}
     return _initial_arrays(job, step, trainer)
 
 
 def _initial_arrays(
-    job: Job, operation: operations.Initialise | operations.InitialStep, trainer: Trainer
+    job: WorkerJob, operation: operations.Initialise | operations.InitialStep, trainer: Trainer
 ) -> dict[str, F32]:
     is_first_step = isinstance(operation, operations.Initialise | operations.DescribeModel)
     if is_first_step and operation.protects and not trainer.private_names(job.site):
@@ -85,12 +85,12 @@ def _initial_arrays(
     return arrays
 
 
-def _integers(job: Job, arrays: Arrays, trainer: Trainer) -> dict[str, list[str]]:
+def _integers(job: WorkerJob, arrays: Arrays, trainer: Trainer) -> dict[str, list[str]]:
     names = trainer.integer_names(arrays, job.request.seed)
     return {operations.INTEGERS: names} if names else {}
 
 
-def _checked_rows(job: Job, trainer: Trainer) -> int:
+def _checked_rows(job: WorkerJob, trainer: Trainer) -> int:
     """Apply the minimum counts, because a tensor may be a statistic of the rows. Return their number, or else 0."""
     rows = trainer.stated_count(job.site)
     if rows is None and job.policy.data.has_minimums:
@@ -103,7 +103,7 @@ def _checked_rows(job: Job, trainer: Trainer) -> int:
     return rows or 0
 
 
-def _describe(job: Job, step: operations.DescribeModel, trainer: Trainer) -> Result:
+def _describe(job: WorkerJob, step: operations.DescribeModel, trainer: Trainer) -> Result:
     if not step.only_local:
         request_checks.check_initial_model(job)
     arrays = _build(job, step, trainer)
@@ -117,7 +117,7 @@ def _describe(job: Job, step: operations.DescribeModel, trainer: Trainer) -> Res
     return Result(report={operations.OUTLINE: Outline.of(Layout.of(arrays)).encode(), **integers})
 
 
-def _compare(job: Job, step: operations.CompareModels, arrays: Arrays) -> Result:
+def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> Result:
     from fl.secagg import comparison
 
     if Outline.of(Layout.of(arrays)).digest != step.outline:
@@ -143,7 +143,7 @@ def _compare(job: Job, step: operations.CompareModels, arrays: Arrays) -> Result
     return Result(vector_P=np.zeros(1, np.float32), num_examples=1, metrics=metrics)
 
 
-def _identical(job: Job, step: operations.SendIdentical, arrays: Arrays) -> Result:
+def _identical(job: WorkerJob, step: operations.SendIdentical, arrays: Arrays) -> Result:
     from fl.secagg import comparison
 
     own_key = _own_key(job)
@@ -154,7 +154,7 @@ def _identical(job: Job, step: operations.SendIdentical, arrays: Arrays) -> Resu
     return Result(arrays=tensors or None, report={operations.BASE_ENTRY: base.entry} if base else {})
 
 
-def _average(job: Job, step: operations.AverageModels, arrays: Arrays, rows: int) -> Result:
+def _average(job: WorkerJob, step: operations.AverageModels, arrays: Arrays, rows: int) -> Result:
     names = step.bounded or list(job.model)
     if not all(name in arrays and (step.bounded or arrays[name].shape == job.model[name].shape) for name in names):
         raise TaskError("the site's model has other tensors or shapes than the run's", public=True)
@@ -183,7 +183,7 @@ def _digests(arrays: Arrays) -> dict[str, bytes]:
     return digests
 
 
-def _own_key(job: Job) -> bytes:
+def _own_key(job: WorkerJob) -> bytes:
     if job.secure is None:
         raise ConfigError(request_checks.NO_KEYS, public=True, code="no_secagg_keys")
     return job.secure._derive_key(job.site.id, f"fedfleet comparison in {job.run}".encode())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclasses.dataclass(kw_only=True)
-class Job(DecodedRequest):
+class WorkerJob(DecodedRequest):
     """One request at one site."""
 
     secure: SecureSite | None

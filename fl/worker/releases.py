@@ -17,7 +17,7 @@ from fl.protocol.port import Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.protocol.release import Protection, Release
 from fl.queries.base import KIND, QUERIES
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 
 NAMES: Mapping[type[operations.Operation], str] = {
     operations.Initialise: "initialise",
@@ -59,14 +59,14 @@ def of_request(request: Request, *, operation: operations.Operation | None = Non
     return Release(request=f"secure aggregation: {printable(str(request.stage), 20)}")
 
 
-def of_job(job: Job) -> Release:
+def of_job(job: WorkerJob) -> Release:
     """As ``of_request``, but name the kind of an analysis."""
     if isinstance(job.task, Analysis) and analysis_checks.is_fit(job):
         return Release(request=f"analysis {analysis_checks.kinds_of(job.task)[-1]}")
     return of_request(job.request, operation=job.operation)
 
 
-def of_result(job: Job, rule: Rule, exact: Result) -> Release:
+def of_result(job: WorkerJob, rule: Rule, exact: Result) -> Release:
     """Describe a result that is about to be charged and sent."""
     protection: Protection
     if isinstance(job.operation, operations.CheckData):
@@ -91,11 +91,11 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
     return dataclasses.replace(job.release, protection=protection, columns=columns, rows=rows, refusal=refusal)
 
 
-def _reveals_site(job: Job) -> bool:
+def _reveals_site(job: WorkerJob) -> bool:
     return isinstance(job.task, Analysis) and any(part._reveals_site() for part in job.task._parts().values())
 
 
-def of_stored_answer(job: Job) -> Release:
+def of_stored_answer(job: WorkerJob) -> Release:
     """Describe a private answer that is sent again, which reads no rows and costs nothing."""
     assert job.private
     return dataclasses.replace(

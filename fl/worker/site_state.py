@@ -7,7 +7,7 @@ import dataclasses
 from fl.errors import ConfigError, RefusedError
 from fl.protocol.operations import Personalise
 from fl.tasks.interface.state import SiteState, UnavailableState
-from fl.worker.job import Job
+from fl.worker.job import WorkerJob
 from fl.worker.state_store import StateStore
 from fl.worker.state_versions import Outlook, StateVersions
 
@@ -25,7 +25,7 @@ def unavailable(is_private: bool) -> SiteState:
     return _PRIVATE if is_private else _DISABLED
 
 
-def load(job: Job, store: StateStore | None, outlook: Outlook, *, keeps_history: bool) -> StateVersions | None:
+def load(job: WorkerJob, store: StateStore | None, outlook: Outlook, *, keeps_history: bool) -> StateVersions | None:
     """Put the state that an authorised job refers to into ``job.site``; return where to save it, if there is any.
 
     Raises:

@@ -64,7 +64,7 @@ from fl.updates.variables import PREFIX
 from fl.worker import initial_model, releases, site_state
 from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
-from fl.worker.job import Job, Result
+from fl.worker.job import Result, WorkerJob
 from fl.worker.state_space import DISK_TOO_SMALL
 from fl.worker.state_store import StateStore, StoredAnswers
 from fl.worker.state_versions import Outlook, Version
@@ -162,7 +162,7 @@ class Worker:
             reply = redacted(reply)
         return releases.attach(reply, job.release if job else releases.of_request(request))
 
-    def _decode(self, request: Request, arrays: Arrays | None, state: StateRef | None) -> Job:
+    def _decode(self, request: Request, arrays: Arrays | None, state: StateRef | None) -> WorkerJob:
         directory = self.secure.directory if self.secure else self.home
         privacy = privacy_terms(request)
         is_private = privacy is not None
@@ -173,7 +173,7 @@ class Worker:
         site = dataclasses.replace(site, round=request.round, state=no_state, _training=self.training)
         worker = dataclasses.replace(self, site=site, policy=owner_policy)
         operation = operation_of(request)
-        job = Job(
+        job = WorkerJob(
             request=request,
             operation=operation,
             arrays=arrays,
@@ -201,7 +201,7 @@ class Worker:
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
 
-    def _release(self, job: Job, rule: Rule, kept: KeptUpdate | None = None) -> Result:
+    def _release(self, job: WorkerJob, rule: Rule, kept: KeptUpdate | None = None) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
@@ -225,7 +225,7 @@ class Worker:
         release = releases.of_result(job, rule, exact)
         return _charge(job, release, result)
 
-    def _outlook(self, job: Job, version: Version | None) -> Outlook:
+    def _outlook(self, job: WorkerJob, version: Version | None) -> Outlook:
         """Describe what a job and the rest of its run write at the site, beside the state itself."""
         if job.state_ref is None or job.arrays is None:
             return Outlook(version=version)
@@ -241,7 +241,7 @@ class Worker:
             other_bytes=model_files * Layout.of(job.arrays).size_bytes,
         )
 
-    def _post_process(self, job: Job, rule: Rule, result: Result) -> Result:
+    def _post_process(self, job: WorkerJob, rule: Rule, result: Result) -> Result:
         """Add local noise, or encode an update. The protocol clips, quantises and adds noise to a masked result."""
         if job.private and rule.releases:
             if job.is_masked:
@@ -265,7 +265,7 @@ class Worker:
         rounder = self.rounder(job.request)
         return dataclasses.replace(result, arrays=rounder.compress(arrays) if rounder else arrays)
 
-    def _mask(self, job: Job, rule: Rule, payload: bytes) -> Reply:
+    def _mask(self, job: WorkerJob, rule: Rule, payload: bytes) -> Reply:
         """Answer one stage of secure aggregation."""
         from fl.worker.contributions import Contribution
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
@@ -324,7 +324,7 @@ class Worker:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
         return reply
 
-    def _kept_update(self, job: Job, rule: Rule) -> KeptUpdate | None:
+    def _kept_update(self, job: WorkerJob, rule: Rule) -> KeptUpdate | None:
         """Return the place for a masked training's result, if the runner offers one. A private sum is never kept."""
         if self.store is None or job.private or not (rule.is_update and computes(job.request)):
             return None
@@ -336,7 +336,7 @@ class Worker:
         assert job.secure
         return KeptUpdate(self.store, offer, job.secure._derive_key(self.site.id, b"fedfleet kept update"))
 
-    def _failure(self, request: Request, err: Exception, job: Job | None) -> Failure:
+    def _failure(self, request: Request, err: Exception, job: WorkerJob | None) -> Failure:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
@@ -354,7 +354,7 @@ class Worker:
 
     def _with_data_checks(
         self,
-        job: Job,
+        job: WorkerJob,
         reply: Reply,
         warnings: list[data_warnings.DataWarning],
         recording: fingerprints.Recording | None,
@@ -378,7 +378,7 @@ class Worker:
         )
 
 
-def _count_query(job: Job, rule: Rule, exact: Result) -> None:
+def _count_query(job: WorkerJob, rule: Rule, exact: Result) -> None:
     """Count a query against the daily limit, which all of the site's datasets share. A whole fit is one query."""
     data, is_exact_fit = job.policy.data, analysis_checks.is_fit(job) and not job.private
     if job.directory is None or (data.questions_per_day is None and not is_exact_fit):
@@ -401,7 +401,7 @@ def _count_query(job: Job, rule: Rule, exact: Result) -> None:
         data.count_check(options, report, job.directory / LEDGER)
 
 
-def _charge(job: Job, release: Release, result: Result) -> Result:
+def _charge(job: WorkerJob, release: Release, result: Result) -> Result:
     """Charge a private result, or record an unprotected one. The ledger is on disk before the result is sent."""
     if release.protection in ("plain", "masked") and job.directory:
         purpose = releases.purpose(job.request, operation=job.operation)
@@ -414,7 +414,7 @@ def _charge(job: Job, release: Release, result: Result) -> Result:
     return result
 
 
-def _unmasked_reply(job: Job, result: Result) -> Reply:
+def _unmasked_reply(job: WorkerJob, result: Result) -> Reply:
     if job.private and result.noised:
         return job.private.reply(job.request, job.operation, job.arrays, result.noised)
     return Reply(
@@ -428,7 +428,7 @@ def _unmasked_reply(job: Job, result: Result) -> Reply:
     )
 
 
-def _evaluated_model(job: Job, rule: Rule) -> Arrays | None:
+def _evaluated_model(job: WorkerJob, rule: Rule) -> Arrays | None:
     """Return the global model whose exact metrics a masked sum has, be it a round's sum or a query's."""
     model, operation = job.arrays, job.operation
     if model is None or job.private or not computes(job.request):

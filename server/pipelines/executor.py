@@ -156,7 +156,7 @@ class Executor:
                 if run.state in _STOPPABLE:
                     self._submitter.actions.runs.stop(EXECUTOR, run.name)
 
-    def _finish_waiting(self, outcomes: list[releases.Outcome]) -> None:
+    def _finish_waiting(self, outcomes: list[releases.ExecutionOutcome]) -> None:
         with self._submitter.transaction() as session:
             for outcome in outcomes[:BATCH_SIZE]:
                 self._publish(session, releases.finish(session, outcome, self._now()))

@@ -26,7 +26,7 @@ _LATEST_CHANGES = select(
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class ExecutionOutcome:
     """How a waiting execution ends."""
 
     execution: int
@@ -40,7 +40,7 @@ def version(session: Session) -> tuple[object, ...]:
     return tuple(session.execute(_LATEST_CHANGES).one())
 
 
-def outcomes(session: Session) -> list[Outcome]:
+def outcomes(session: Session) -> list[ExecutionOutcome]:
     """Return the outcome of each waiting execution that has one."""
     waiting = select(Execution.id, Execution.model, Execution.definition, Pipeline.project, Pipeline.deleted_s)
     rollouts = select(Rollout.project, Rollout.alias, Rollout.model, Rollout.number)
@@ -51,16 +51,18 @@ def outcomes(session: Session) -> list[Outcome]:
     for key, model, definition, project, deleted_s in session.execute(waiting.join(Pipeline).where(_IS_WAITING)):
         alias = json.loads(definition)["promote"]
         if number := released.get((project, alias, model or 0)):
-            found.append(Outcome(key, "succeeded", f"model {model} is release {number} of {alias}", number))
+            found.append(ExecutionOutcome(key, "succeeded", f"model {model} is release {number} of {alias}", number))
         elif (successor := current.get((project, alias))) != model:
             reason = f"superseded: {alias} moved to model {successor} before model {model} was released"
-            found.append(Outcome(key, "cancelled", reason))
+            found.append(ExecutionOutcome(key, "cancelled", reason))
         elif deleted_s is not None:
-            found.append(Outcome(key, "cancelled", f"the pipeline was deleted before model {model} was released"))
+            found.append(
+                ExecutionOutcome(key, "cancelled", f"the pipeline was deleted before model {model} was released")
+            )
     return found
 
 
-def finish(session: Session, outcome: Outcome, now_s: float) -> Execution:
+def finish(session: Session, outcome: ExecutionOutcome, now_s: float) -> Execution:
     """Apply an outcome, unless the execution has ended meanwhile."""
     execution = session.get_one(Execution, outcome.execution)
     if execution.state == "waiting_for_release":

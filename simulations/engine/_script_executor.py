@@ -11,7 +11,7 @@ from fl.protocol.port import Reply
 from fl.tasks._script import kept
 from simulations.engine._scripts import ScriptSites
 from simulations.engine.config import EngineConfig
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Model, SimulatedJob
 
 
 def create(scripts: ScriptSites, sequential: Executor, engine: EngineConfig) -> Executor:
@@ -32,7 +32,7 @@ class _Threads:
         self._workers = workers
         self._processes = processes
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. Closing the iterator early kills the scripts that are still working."""
         pending: collections.deque[concurrent.futures.Future[Reply]] = collections.deque()
         with concurrent.futures.ThreadPoolExecutor(self._workers, thread_name_prefix="script") as threads:
@@ -49,7 +49,7 @@ class _Threads:
                     self._processes.interrupt()
                     concurrent.futures.wait(pending, timeout=0.1)
 
-    def _answer(self, job: Job, model: Model | None) -> Reply:
+    def _answer(self, job: SimulatedJob, model: Model | None) -> Reply:
         (reply,) = self._sequential.execute([job], model)
         return reply
 

@@ -26,7 +26,7 @@ from simulations.engine.equivalence import Comparison, StateCheck, StatefulError
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle, is_fork_safe, run_in_child
-from simulations.engine.work import Executor, Job, Model, even_width
+from simulations.engine.work import Executor, Model, SimulatedJob, even_width
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,13 @@ class Choice:
 
 
 def choose(
-    config: EngineConfig, executors: ExecutorFactory, jobs: Sequence[Job], model: Model, *, left: int, exact: bool
+    config: EngineConfig,
+    executors: ExecutorFactory,
+    jobs: Sequence[SimulatedJob],
+    model: Model,
+    *,
+    left: int,
+    exact: bool,
 ) -> tuple[Executor, Choice]:
     """Choose an executor and log the choice.
 
@@ -135,7 +141,7 @@ def choose(
     return executor, choice
 
 
-def as_plain_training(job: Job) -> Job:
+def as_plain_training(job: SimulatedJob) -> SimulatedJob:
     """Return the job that the trial times: unmasked training, which needs no session and can be repeated."""
     cohort = job.request.cohort or 1  # a masked request has none, and a site with keys requires one
     request = dataclasses.replace(job.request, phase="train", stage="", cohort=cohort)
@@ -179,7 +185,7 @@ class _Trial:
         self,
         config: EngineConfig,
         executors: ExecutorFactory,
-        jobs: Sequence[Job],
+        jobs: Sequence[SimulatedJob],
         model: Model,
         left: int,
         *,
@@ -387,7 +393,7 @@ class _Trial:
             return plan.width  # another width would need recompiling
         return even_width(len(self._jobs), plan.width, processors)
 
-    def _measure(self, executor: Executor, jobs: Sequence[Job]) -> float:
+    def _measure(self, executor: Executor, jobs: Sequence[SimulatedJob]) -> float:
         """Return the seconds per site."""
         started = time.perf_counter()
         for _ in executor.execute(jobs, self._model):

@@ -22,7 +22,7 @@ from fl.tasks.runtime.device import choose
 from fl.worker.compute import training_config_for
 from simulations.engine import _isolation
 from simulations.engine.executors import ExecutorFactory
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Model, SimulatedJob
 
 SITES, EPOCHS, BATCHES = 3, 2, 2
 """Size of the comparison. Few steps, because rounding errors grow with every step when training is unstable."""
@@ -62,7 +62,7 @@ class StateCheck:
         self.has_user_code = first.has_user_code
         self.writer = min(first.names & WRITERS, default=None)
 
-    def load_data(self, job: Job) -> None:
+    def load_data(self, job: SimulatedJob) -> None:
         """Read one site's data, so that a variable that is filled on first use does not count as state.
 
         Raises:
@@ -85,7 +85,7 @@ class StateCheck:
         self.check(allow_new=True)
         self._snapshots.append(self._executors.snapshot())
 
-    def probe(self, job: Job, model: Model) -> None:
+    def probe(self, job: SimulatedJob, model: Model) -> None:
         """Train one site for a few steps.
 
         Raises:
@@ -122,7 +122,7 @@ class _Result:
 class Comparison:
     """Compares executors with the sequential one, on the first steps of some sites."""
 
-    def __init__(self, executors: ExecutorFactory, jobs: Sequence[Job], model: Model) -> None:
+    def __init__(self, executors: ExecutorFactory, jobs: Sequence[SimulatedJob], model: Model) -> None:
         self._executors, self._model = executors, model
         self._jobs = _shortened(jobs, executors)
         self._expected: dict[str, _Result] | None = None
@@ -184,7 +184,7 @@ class Comparison:
         )
 
 
-def _shortened(jobs: Sequence[Job], executors: ExecutorFactory) -> list[Job]:
+def _shortened(jobs: Sequence[SimulatedJob], executors: ExecutorFactory) -> list[SimulatedJob]:
     """The jobs with a few steps of SGD; Adam would scale rounding errors in tiny gradients up to whole steps."""
     request = jobs[0].request
     try:
@@ -200,7 +200,7 @@ def _shortened(jobs: Sequence[Job], executors: ExecutorFactory) -> list[Job]:
     return _with_options(jobs, options)
 
 
-def _with_options(jobs: Sequence[Job], options: Mapping[str, object]) -> list[Job]:
+def _with_options(jobs: Sequence[SimulatedJob], options: Mapping[str, object]) -> list[SimulatedJob]:
     request = dataclasses.replace(jobs[0].request, options={**jobs[0].request.options, **options})
     return [dataclasses.replace(job, request=request) for job in jobs]
 

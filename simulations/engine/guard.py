@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from fl.protocol.port import Failure, Reply
-from simulations.engine.work import Executor, Job, Model, groups
+from simulations.engine.work import Executor, Model, SimulatedJob, groups
 
 if TYPE_CHECKING:
     from fl.tasks._user_code.snapshots.walk import Snapshot
@@ -38,7 +38,7 @@ class Watched:
         self._inner, self._state, self._width, self._restores = inner, state, width, restores
         self.name, self.chunk = inner.name, inner.chunk
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``."""
         changed = None
         for group in groups(jobs, self._width if jobs and jobs[0].request.phase == "train" else 1):
@@ -82,7 +82,7 @@ class Fallback:
         """See ``Executor``."""
         return self._current.chunk
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``."""
         done = 0
         if self._current is not self._sequential:

@@ -30,7 +30,7 @@ from fl.updates.half_precision import HalfArrays
 from simulations.engine import cuda
 from simulations.engine._worker_pool import Crash, ServedProcess, Worker, WorkerPool
 from simulations.engine.process import ForkServer, WorkerProcess
-from simulations.engine.work import BLOCK, Executor, Job, Model, groups
+from simulations.engine.work import BLOCK, Executor, Model, SimulatedJob, groups
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ class _Group:
         is_wanted: Whether the caller still waits for the replies.
     """
 
-    jobs: Sequence[Job]
+    jobs: Sequence[SimulatedJob]
     layout: Layout | None = None
     received: int = 0
     taken: int = 0
@@ -118,7 +118,7 @@ class Pool:
         """The workers' process IDs."""
         return [worker.pid for worker in self._workers]
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. Closing the iterator early discards the pending jobs."""
         if model is None or not jobs or not is_portable(jobs[0]):
             yield from self._sequential.execute(jobs, model)
@@ -140,7 +140,7 @@ class Pool:
                 yield from itertools.islice(self._substitute.execute(group, model), done, None)
             done = max(0, done - len(group))
 
-    def _in_workers(self, jobs: Sequence[Job], model: Model) -> Generator[Reply]:
+    def _in_workers(self, jobs: Sequence[SimulatedJob], model: Model) -> Generator[Reply]:
         _vector(self._model, model.layout)[:] = model.vector_P
         layout = None if model.layout == self._layout else model.layout
         job_groups = [_Group(job_batch, layout) for job_batch in groups(jobs, self._group)]
@@ -226,7 +226,7 @@ class Pool:
                 successor.begin(group)
 
 
-def is_portable(job: Job) -> bool:
+def is_portable(job: SimulatedJob) -> bool:
     """Whether a worker can compute a job. A stage of secure aggregation needs a copy of the site's session."""
     if job.request.phase == "secagg":
         return job.secure is not None

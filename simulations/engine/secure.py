@@ -28,7 +28,7 @@ from simulations.engine import executors
 from simulations.engine.process import WorkerProcess, is_fork_safe
 from simulations.engine.secure_snapshot import SecureSnapshot
 from simulations.engine.sequential import Sequential
-from simulations.engine.work import Executor, Job, Model, ReplyWithState
+from simulations.engine.work import Executor, Model, ReplyWithState, SimulatedJob
 
 DAY_S = 86_400
 MIN_SITES_TO_FORK = 64
@@ -75,12 +75,15 @@ class SecureExecutor:
     name, chunk = "secure aggregation", 4096
 
     def __init__(
-        self, sequential: Executor, choose: Callable[[Sequence[Job], Model], Executor], sites: Mapping[str, SecureSite]
+        self,
+        sequential: Executor,
+        choose: Callable[[Sequence[SimulatedJob], Model], Executor],
+        sites: Mapping[str, SecureSite],
     ) -> None:
         self._sequential, self._choose, self._sites = sequential, choose, sites
         self._chosen: Executor | None = None
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``simulations.engine.work.Executor``."""
         executor = self._sequential
         if jobs and model and asks_for_update(jobs[0].request):
@@ -113,7 +116,7 @@ class ParallelStages(Sequential):
 
     chunk = 4096
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``simulations.engine.work.Executor``."""
         cores = executors.cores()
         is_worth_forking = (
@@ -139,14 +142,14 @@ class ParallelStages(Sequential):
                 self._memory(job).update(memory)
                 yield reply
 
-    def _answer(self, jobs: Sequence[Job], pipe: Connection) -> None:
+    def _answer(self, jobs: Sequence[SimulatedJob], pipe: Connection) -> None:
         """Run jobs in a worker, and send each reply with the site's session state."""
         if torch := sys.modules.get("torch"):
             torch.set_num_threads(1)  # its threads do not survive a fork
         for job, reply in zip(jobs, super().execute(jobs, None), strict=True):
             pipe.send((reply, self._memory(job)))
 
-    def _memory(self, job: Job) -> MutableMapping[str, bytes]:
+    def _memory(self, job: SimulatedJob) -> MutableMapping[str, bytes]:
         secure = self._worker_of(job.site).secure
         assert secure
         return secure.memory

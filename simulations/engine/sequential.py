@@ -16,7 +16,7 @@ from fl.worker.worker import Worker
 from simulations.engine import _isolation
 from simulations.engine._task_errors import COUNTS_AS_ZERO, unredacted
 from simulations.engine.memory import HeapTrimmer
-from simulations.engine.work import Job, Model, ReplyWithState
+from simulations.engine.work import Model, ReplyWithState, SimulatedJob
 
 
 class Sequential:
@@ -33,7 +33,7 @@ class Sequential:
         self._worker_of = worker_of
         self._gaps = HeapTrimmer()
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """Run each job lazily, when its reply is requested."""
         arrays = model.arrays() if model else None
         for job in jobs:
@@ -54,7 +54,7 @@ class Sequential:
         """Do nothing; this executor holds no resources."""
 
 
-def _answer(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
+def _answer(worker: Worker, job: SimulatedJob, arrays: Arrays | None) -> Reply:
     """Answer a job, and add the task's exception to the reply."""
     with unredacted(job.site) as errors:
         reply = _answer_on_copy(worker, job, arrays)
@@ -72,7 +72,7 @@ def _answer(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
     return reply
 
 
-def _answer_on_copy(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
+def _answer_on_copy(worker: Worker, job: SimulatedJob, arrays: Arrays | None) -> Reply:
     """Answer a job on a copy of its store."""
     store = job.copy_store()
     if store is None:

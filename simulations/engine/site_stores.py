@@ -16,7 +16,7 @@ from fl.journal.event_log import Journal
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.worker.state_store import DirectoryStore, apply_changes
-from simulations.engine.work import Job, ReplyWithState
+from simulations.engine.work import ReplyWithState, SimulatedJob
 
 DIRECTORY = "site-state"
 """The sites' directories, inside a simulation's journal. A deployed centre has no such directory."""
@@ -46,7 +46,7 @@ class SiteStores:
         """Return a run's stores; ``None`` if its sites keep nothing between rounds."""
         return cls(config, journal, directory) if config._stores_at_sites or encoding_of(config) else None
 
-    def attach(self, job: Job) -> Job:
+    def attach(self, job: SimulatedJob) -> SimulatedJob:
         """Add to a job what the centre would send with its request, and the site's store."""
         site = job.site.id
         state = state_ref_for(self.config, self.journal.state, site, job.request)

@@ -48,7 +48,7 @@ class Model:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Job:
+class SimulatedJob:
     """One request to one site.
 
     Attributes:
@@ -82,7 +82,7 @@ class Job:
         """Return a store in which this job's changes have no effect yet; ``None`` if it has no store."""
         return None if self.store is None else overlay(self.store, self.state, self.rounding)
 
-    def by_value(self) -> Job:
+    def by_value(self) -> SimulatedJob:
         """Return the job with a copy of its files, for a process on another machine."""
         if self.store is None:
             return self
@@ -94,8 +94,8 @@ class ReplyWithState(Reply):
     """A reply, and the changes at its site that take effect when the transport delivers it.
 
     Attributes:
-        state_changes: The changes to ``Job.store``.
-        secure: The new value of ``Job.secure``.
+        state_changes: The changes to ``SimulatedJob.store``.
+        secure: The new value of ``SimulatedJob.secure``.
         error: The exception that made the site's task fail.
     """
 
@@ -113,12 +113,12 @@ BLOCK = 8
 """Number of groups over which jobs are balanced at a time."""
 
 
-def groups(jobs: Sequence[Job], width: int) -> list[Sequence[Job]]:
+def groups(jobs: Sequence[SimulatedJob], width: int) -> list[Sequence[SimulatedJob]]:
     """Split jobs into groups of at most ``width``, as evenly as possible.
 
     The groups do not depend on the executor, provided that each call passes whole blocks of ``BLOCK * width`` jobs.
     """
-    found: list[Sequence[Job]] = []
+    found: list[Sequence[SimulatedJob]] = []
     for start in range(0, len(jobs), BLOCK * width):
         block = jobs[start : start + BLOCK * width]
         number = -(-len(block) // width)
@@ -157,7 +157,7 @@ class Executor(Protocol):
     @property
     def chunk(self) -> int: ...  # noqa: D102
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterable[Reply] | Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterable[Reply] | Iterator[Reply]:
         """Return the replies in job order.
 
         A site's error is not raised, but becomes a failure reply as in ``fl.worker.worker.Worker.answer``. A reply's

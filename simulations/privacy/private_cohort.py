@@ -51,7 +51,7 @@ from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
 from simulations.engine import _isolation
 from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
-from simulations.engine.work import Job, Model, ReplyWithState
+from simulations.engine.work import Model, ReplyWithState, SimulatedJob
 from simulations.scenario import Scenario
 from simulations.world.attacks import PoisonedTask
 from simulations.world.port import World
@@ -96,7 +96,7 @@ class BatchedCohort:
         own_task = wrapped.inner if isinstance(wrapped, PoisonedTask) else wrapped
         self._used_names = Snapshot(own_task, "task", copies_bytes=0).names
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. A site whose data cannot be read replies with a failure."""
         for job in jobs:
             failure, error = None, None

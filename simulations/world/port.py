@@ -24,7 +24,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
 from simulations.engine._task_errors import SiteErrors
 from simulations.engine.site_stores import SiteStores
-from simulations.engine.work import Executor, Job, Model, ReplyWithState
+from simulations.engine.work import Executor, Model, ReplyWithState, SimulatedJob
 from simulations.world.clock import VirtualTime
 
 
@@ -99,7 +99,7 @@ class SimulatedSites:
         self,
         world: World,
         sequential: Executor,
-        choose: Callable[[Sequence[Job], Model], Executor],
+        choose: Callable[[Sequence[SimulatedJob], Model], Executor],
         time: VirtualTime | None = None,
         *,
         count_late: bool = False,
@@ -151,7 +151,7 @@ class SimulatedSites:
         up_bytes //= 2 if self._halves else 1
         payloads = payloads or {}
         if request.stage == "forget":  # the engine expects no reply
-            jobs = [Job(self.world.site(site), request, payloads.get(site, b"")) for site in sites]
+            jobs = [SimulatedJob(self.world.site(site), request, payloads.get(site, b"")) for site in sites]
             deque(self._sequential.execute(jobs, None), maxlen=0)
             return
         pending = []
@@ -267,9 +267,9 @@ class SimulatedSites:
             self._chosen = self._choose(jobs, self._model)
         return self._chosen
 
-    def _jobs(self, pending: Sequence[_PendingReply]) -> list[Job]:
+    def _jobs(self, pending: Sequence[_PendingReply]) -> list[SimulatedJob]:
         jobs = [
-            Job(self.world.site(queued.site), queued.request, queued.payload)
+            SimulatedJob(self.world.site(queued.site), queued.request, queued.payload)
             for queued in pending
             if queued.trip.failure is None
         ]

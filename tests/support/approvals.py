@@ -10,7 +10,7 @@ from edge.approvals._records import Coverage
 from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.operations import Train
@@ -56,7 +56,7 @@ def a_request(request=TRAIN, task=TASK, *, tables=None, bundle=BUILTIN_BUNDLE, r
         bundle=bundle,
         is_run_file=True,
         is_builtin=bundle == BUILTIN_BUNDLE and ":" not in task["name"],
-        job=Job(request=request, task=json.loads(json.dumps(task)), training={}),
+        job=RunFileJob(request=request, task=json.loads(json.dumps(task)), training={}),
     )
 
 

@@ -40,7 +40,7 @@ class KeptSite:
     def send(self, request, model=None, state=None):
         if not self.stays:
             self.kill()
-        job = records.Job(request=request, task=self.task, training=self.training)
+        job = records.RunFileJob(request=request, task=self.task, training=self.training)
         content = records.encode_job(job, records.pack(model) if model else None, split=self.split, state=state)
         message = Message(content, 7, "train")
         context = Context(run_id=1, node_id=7, node_config=self.config, state=self.state, run_config={})

@@ -21,7 +21,7 @@ from fl.worker.worker import Worker
 from simulations.engine.sequential import Sequential
 from simulations.engine.vectorised.executor import Vectorised
 from simulations.engine.vectorised.program import Program, program_for
-from simulations.engine.work import Job, Model
+from simulations.engine.work import Model, SimulatedJob
 
 CPU = torch.device("cpu")
 
@@ -74,9 +74,9 @@ def alone(task: Task, training: TrainingConfig) -> Sequential:
     return Sequential(lambda site: Worker(task, training, site, policy=OPEN))
 
 
-def jobs_of(task: MadeUp, **options: float) -> list[Job]:
+def jobs_of(task: MadeUp, **options: float) -> list[SimulatedJob]:
     request = Request(phase="train", round=1, attempt=1, seed=7, options=options)
-    return [Job(Site(f"site-{number}", partition_id=number), request) for number in range(len(task.sizes))]
+    return [SimulatedJob(Site(f"site-{number}", partition_id=number), request) for number in range(len(task.sizes))]
 
 
 def start_of(task: Task) -> Model:

@@ -120,7 +120,7 @@ class _Server:
 
 
 @dataclasses.dataclass(frozen=True)
-class Request:
+class LoggedRequest:
     """A line of Squid's access log. A tunnel is logged when it closes."""
 
     status: int
@@ -156,7 +156,7 @@ class Squid(_Server):
         """Return the access log."""
         path = self.directory / "access.log"
         rows = [line.split(" ", 3) for line in path.read_text().splitlines()] if path.exists() else []
-        return [Request(int(row[0]), *row[1:]) for row in rows if len(row) == 4]
+        return [LoggedRequest(int(row[0]), *row[1:]) for row in rows if len(row) == 4]
 
     def stop(self):
         super().stop()

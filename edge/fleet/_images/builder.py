@@ -59,7 +59,7 @@ def select_engine(recipe: Recipe, name: str | None) -> Engine:
 
 
 @contextlib.contextmanager
-def start(recipe: Recipe, engine: Engine, progress: Progress, *, refresh: bool = False) -> Iterator[Job]:
+def start(recipe: Recipe, engine: Engine, progress: Progress, *, refresh: bool = False) -> Iterator[ImageBuild]:
     """Wait for other builds, and yield the job. ``refresh`` pulls the base and rebuilds every layer first."""
     directory = cache_directory() / "images/built"
     directory.mkdir(parents=True, exist_ok=True)
@@ -69,7 +69,7 @@ def start(recipe: Recipe, engine: Engine, progress: Progress, *, refresh: bool =
         except BlockingIOError:
             progress(f"{recipe.name}: waiting for another build")
             fcntl.flock(lock, fcntl.LOCK_EX)
-        job = Job(recipe, engine, progress, directory)
+        job = ImageBuild(recipe, engine, progress, directory)
         job.log.unlink(missing_ok=True)
         shutil.rmtree(job.scratch, ignore_errors=True)  # left by a build that was killed
         job.scratch.mkdir(mode=0o700)
@@ -83,7 +83,7 @@ def start(recipe: Recipe, engine: Engine, progress: Progress, *, refresh: bool =
             shutil.rmtree(job.scratch, ignore_errors=True)
 
 
-class Job:
+class ImageBuild:
     """The work on one image, while the lock is held."""
 
     def __init__(self, recipe: Recipe, engine: Engine, progress: Progress, directory: Path) -> None:

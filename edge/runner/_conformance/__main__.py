@@ -21,7 +21,7 @@ from edge.runner._conformance import task
 from edge.runner._conformance.checks import Conformance, NoReplyError
 from edge.runner.config import Limits
 from edge.runner.grant import Grant
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.warm import limits, threads
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.executor import Executor
@@ -57,7 +57,7 @@ class ProcessTarget:
 
     def run(
         self, question: task.Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Execute a task within the site's limits, and wait for its process to exit."""
 
         def give_way() -> None:
@@ -87,7 +87,7 @@ class ProcessTarget:
         return []
 
 
-def _run(home: Home, request: _conformance.Request, base: Channel) -> None:
+def _run(home: Home, request: _conformance.ConformanceOptions, base: Channel) -> None:
     test = Conformance(home, ProcessTarget(home, base), request.timeout_s)
     results = [dataclasses.asdict(check) for check in test.run(checks_gpu=request.checks_gpu)]
     write_atomic(_conformance.work_directory(home) / _conformance.RESULTS, json.dumps(results), sync=False)
@@ -97,7 +97,7 @@ def main() -> None:
     """Write the results to the work directory. The arguments are the state directory and the request."""
     limits.die_with_parent()
     home = Home(Path(sys.argv[1]))
-    request = _conformance.Request(**json.loads(sys.argv[2]))
+    request = _conformance.ConformanceOptions(**json.loads(sys.argv[2]))
     fork_and_serve(functools.partial(_run, home, request), original_threads)
 
 

@@ -14,7 +14,7 @@ from edge.datasets._hints import how_to_reach
 from edge.home import Home
 from edge.runner._conformance import task
 from edge.runner._conformance.task import Question
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.status import _conformance
 from edge.status._conformance import TRY_WHEN_IDLE
 from edge.status.selftest import Check
@@ -59,7 +59,7 @@ class Target(Protocol):
 
     def run(
         self, question: Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Execute a task and free what it held, or raise ``NoReplyError``."""
 
     def suggest_fix(self) -> str:

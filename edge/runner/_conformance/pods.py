@@ -22,7 +22,7 @@ from edge.runner._conformance import gpu_scheduling, task
 from edge.runner._conformance.checks import Conformance, NoReplyError
 from edge.runner._requirements_review import stored_app
 from edge.runner.clientapp import App
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.pods import datasets, spec
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
@@ -45,7 +45,7 @@ def serve(home: Home, runner_executor: PodExecutor, config: PodConfig) -> None:
 
     class Handler(socketserver.StreamRequestHandler):
         def handle(self) -> None:
-            request = _conformance.Request(**json.loads(self.rfile.readline()))
+            request = _conformance.ConformanceOptions(**json.loads(self.rfile.readline()))
             pod_config = config
             if config.has_gpu and not request.checks_gpu:  # the GPU's RuntimeClass may not work yet
                 pod_config = dataclasses.replace(config, runtime_class="")
@@ -97,7 +97,7 @@ class PodTarget:
 
     def run(
         self, question: task.Question, received: Path, answered: Path, *, beat: Callable[[], None], within_s: float
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Execute a task in a pod, which is then deleted."""
         config = self._config
         if question.uses_gpu:

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from edge.runner import clientapp, secagg_files
 from edge.runner.config import Limits
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.pods import _base_files, _work_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.config import PodConfig
-from edge.runner.pods.endpoint import Job
+from edge.runner.pods.endpoint import PodJob
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.link import task_file
@@ -47,7 +47,7 @@ class Jobs:
     """The limit of a run's work directory."""
     scratch_mib: int
 
-    def create(self, task: PodTask) -> Job:
+    def create(self, task: PodTask) -> PodJob:
         """Write a task's input files, and return its job."""
         workload = task.workload
         inputs = {"bundle": self.work / "bundle.fab", "received": task.received, "secagg": self.work / "secagg.out"}
@@ -91,9 +91,9 @@ class Jobs:
             "grant": task.grant and {key: getattr(task.grant, key) for key in ("is_confined", "may_be_unconfined")},
             "step": dataclasses.asdict(task.step) if task.step else None,
         }
-        return Job(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, directories=directories)
+        return PodJob(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, directories=directories)
 
-    def store(self, job: Job, task: PodTask) -> None:
+    def store(self, job: PodJob, task: PodTask) -> None:
         """Durably store the site state and the ledgers that the pod has uploaded."""
         # The state comes first, so that a private answer is on disk before the ledger charges for it.
         if task.state and (changes := job.outputs[state_files.NAME]).exists():
@@ -131,7 +131,7 @@ def has_kept_update(task: PodTask) -> bool:
     return task.state is not None and (task.state.store.path / UPDATE).exists()
 
 
-def outcome_of(job: Job, task: PodTask) -> Outcome:
+def outcome_of(job: PodJob, task: PodTask) -> TaskOutcome:
     """Convert the pod's report. The wait for the pod counts as ``starting``."""
     report = job.outcome or {}
     failure, raised, not_kept = (
@@ -148,7 +148,9 @@ def outcome_of(job: Job, task: PodTask) -> Outcome:
     used_gpu = bool(report.get("used_gpu"))
     version = report.get("data_version")
     version = version[:MAX_TEXT_CHARS] if task.asks_data_version and isinstance(version, str) else None
-    return Outcome(failure, raised, passed_s, peak_mib, used_gpu, times=times, not_kept=not_kept, data_version=version)
+    return TaskOutcome(
+        failure, raised, passed_s, peak_mib, used_gpu, times=times, not_kept=not_kept, data_version=version
+    )
 
 
 def number(value: object) -> float:
@@ -158,7 +160,7 @@ def number(value: object) -> float:
     return float(value) if 0 <= value <= MAX_REPORTED else 0.0
 
 
-def has_app_failed(outcome: Outcome, answered: Path) -> bool:
+def has_app_failed(outcome: TaskOutcome, answered: Path) -> bool:
     """Return whether the app crashed or raised an error. A refusal by the owner's policy is neither."""
     if outcome.failure or outcome.raised:
         return True

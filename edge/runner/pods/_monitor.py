@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from edge.home import Home
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.pods import _heartbeats, _jobs, _timing, failures
 from edge.runner.pods._launcher import Launcher
 from edge.runner.pods._pod import (
@@ -26,7 +26,7 @@ from edge.runner.pods._pod import (
 )
 from edge.runner.pods._pool import Pool
 from edge.runner.pods._shortages import Shortages
-from edge.runner.pods.endpoint import Job
+from edge.runner.pods.endpoint import PodJob
 from edge.runner.pods.failures import PodProblem
 from edge.runner.pods.sizing import Sizer
 from edge.runner.warm import _progress
@@ -109,7 +109,7 @@ class Monitor:
                     task.beat()
                     time.sleep(_timing.TICK_S)
 
-    def wait_for_outcome(self, pod: Pod, job: Job, task: PodTask) -> Outcome:
+    def wait_for_outcome(self, pod: Pod, job: PodJob, task: PodTask) -> TaskOutcome:
         """Wait for the pod to report the task's outcome, checking its Kubernetes status meanwhile."""
         offered = time.monotonic()
         poll_at = offered + _timing.POLL_STARTING_S
@@ -215,7 +215,7 @@ class Monitor:
             with contextlib.suppress(OSError):  # a full disk must not end the task
                 self._say(lines)
 
-    def record_usage(self, pod: Pod, job: Job, task: PodTask, outcome: Outcome) -> None:
+    def record_usage(self, pod: Pod, job: PodJob, task: PodTask, outcome: TaskOutcome) -> None:
         """Record what a task has used in a pod with the configured resources."""
         if task.step is None or job.taken_at is None or pod.kind is not Kind.FULL:
             return

@@ -28,7 +28,7 @@ from edge.runner import clientapp, secagg_files  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.grant import Grant  # noqa: E402
-from edge.runner.outcome import Outcome  # noqa: E402
+from edge.runner.outcome import TaskOutcome  # noqa: E402
 from edge.runner.pods import _base_files, _work_files, datasets, mount_check, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
@@ -155,7 +155,7 @@ class Agent:
             try:
                 app = self._app or clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
-                outcome = Outcome(str(err), "", 0.0, 0, used_gpu=False)
+                outcome = TaskOutcome(str(err), "", 0.0, 0, used_gpu=False)
             else:
                 self._app = app
                 app = dataclasses.replace(app, task=order.get("task", ""))
@@ -166,7 +166,7 @@ class Agent:
                     reply_file.touch()
                     if not order.get("data_version"):
                         reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
-                    outcome = Outcome("", "", 0.0, 0, used_gpu=False)
+                    outcome = TaskOutcome("", "", 0.0, 0, used_gpu=False)
                 else:
                     outcome = executor.run(
                         app,

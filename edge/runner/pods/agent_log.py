@@ -10,7 +10,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from fl import disclosure
 from fl.system.logs import log_stream
 from fl.system.logs.log_events import Event
@@ -63,7 +63,7 @@ class AgentLog:
         """Write an event. The message must not contain a task's output or error."""
         self._log.say(message, part="task pod", level=level)
 
-    def task_ended(self, number: int, outcome: Outcome) -> None:
+    def task_ended(self, number: int, outcome: TaskOutcome) -> None:
         """Write the end of a task."""
         if outcome.failure or outcome.raised:
             reason = outcome.failure or "the app raised an error"

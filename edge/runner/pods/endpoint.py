@@ -57,7 +57,7 @@ HAS_TASK, NO_TASK, GONE = 200, 204, 410
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
-class Job:
+class PodJob:
     """A task execution assigned to a pod."""
 
     number: int
@@ -103,21 +103,21 @@ class PodSession:
         self.refusal: str | None = None
         """Why its image is refused; empty if it is accepted, and ``None`` before the handshake."""
         self._released: list[str] = []
-        self._job: Job | None = None
+        self._job: PodJob | None = None
         self._is_dismissed = False
         self._changed = endpoint.changed
 
     @property
-    def job(self) -> Job | None:
+    def job(self) -> PodJob | None:
         """The pod's current task."""
         return self._job
 
-    def note_transfer(self, job: Job) -> None:
+    def note_transfer(self, job: PodJob) -> None:
         """Count a block of a file as a sign of life, because a pod sends no heartbeat during a transfer."""
         job.transferred_at = time.monotonic()
         self.last_request_at = job.transferred_at
 
-    def offer(self, job: Job) -> None:
+    def offer(self, job: PodJob) -> None:
         """Assign a task, which the pod's long poll returns."""
         with self._changed:
             self._job = job
@@ -150,12 +150,12 @@ class PodSession:
             self._job, self._is_dismissed = None, True
             self._changed.notify_all()
 
-    def wait(self, job: Job, timeout_s: float) -> None:
+    def wait(self, job: PodJob, timeout_s: float) -> None:
         """Wait until the pod has reported a task's outcome, or until the timeout."""
         with self._changed:
             self._changed.wait_for(lambda: job.outcome is not None, timeout_s)
 
-    def next_job(self) -> tuple[int, Job | None]:
+    def next_job(self) -> tuple[int, PodJob | None]:
         """Wait up to ``POLL_S`` for a task, and return the HTTP status and the task."""
         with self._changed:
             self._changed.wait_for(lambda: self._has_open_job() or self._released or self._is_dismissed, POLL_S)
@@ -166,7 +166,7 @@ class PodSession:
     def _has_open_job(self) -> bool:
         return self._job is not None and self._job.outcome is None
 
-    def close_job(self, job: Job, outcome: dict[str, Any]) -> None:
+    def close_job(self, job: PodJob, outcome: dict[str, Any]) -> None:
         """Record the outcome that the pod reported."""
         with self._changed:
             job.outcome = outcome
@@ -356,7 +356,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         session.last_request_at = time.monotonic()
         return session
 
-    def _job(self, session: PodSession) -> tuple[Job, str] | None:
+    def _job(self, session: PodSession) -> tuple[PodJob, str] | None:
         """Return the pod's task and the requested name, if the path refers to that task."""
         parts = self.path.split("/")
         job = session.job

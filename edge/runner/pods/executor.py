@@ -23,7 +23,7 @@ from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
 from edge.runner.grant import Grant
-from edge.runner.outcome import MessageCancelledError, Outcome
+from edge.runner.outcome import MessageCancelledError, TaskOutcome
 from edge.runner.pods import _jobs, _network_probe, _timing, datasets, mount_check, spec
 from edge.runner.pods._launcher import Launcher, find_owner
 from edge.runner.pods._monitor import Monitor
@@ -45,7 +45,7 @@ from edge.runner.pods._reservation import Reservation
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
-from edge.runner.pods.endpoint import Endpoint, Job
+from edge.runner.pods.endpoint import Endpoint, PodJob
 from edge.runner.pods.failures import PodProblem
 from edge.runner.pods.image_refusals import ImageRefusals
 from edge.runner.pods.sizing import Sizer
@@ -243,7 +243,7 @@ class PodExecutor:
     def data_version(
         self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
     ) -> str | None:
-        """Return the current ``Outcome.data_version`` for a finished input file, without a GPU or the app's code."""
+        """Return ``TaskOutcome.data_version`` for a finished input file, without a GPU or the app's code."""
         task = PodTask(
             workload=Workload(app, dataset_path),
             received=received,
@@ -273,7 +273,7 @@ class PodExecutor:
         step: RunStep | None = None,
         grant: Grant | None = None,
         on_progress: Callable[[float | None], None] = _progress.ignore,
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Execute a task in a pod, and return when the reply is ready or the task has failed.
 
         Args:
@@ -338,7 +338,7 @@ class PodExecutor:
         if self._launcher.probe is not None:
             self._launcher.probe.close()
 
-    def _execute(self, task: PodTask) -> Outcome:
+    def _execute(self, task: PodTask) -> TaskOutcome:
         self._cluster.tick = task.beat
         self._monitor.problem = None
         try:
@@ -362,7 +362,7 @@ class PodExecutor:
             self._cluster.tick = lambda: None
             self._monitor.show_wait("")
 
-    def _in_smallest_pod(self, task: PodTask) -> Outcome:
+    def _in_smallest_pod(self, task: PodTask) -> TaskOutcome:
         """Run a task that needs no GPU without one, unless the cluster or the app does not allow that."""
         # A ping may fail where the key stages do not, because they do not import a run file's task.
         key = task.workload.app.digest, bool(task.step and task.step.is_ping)
@@ -382,7 +382,7 @@ class PodExecutor:
             self._gpu_only_until[key] = time.monotonic() + _timing.CPU_POD_RETRY_S
         return outcome
 
-    def _mask_kept_update(self, task: PodTask) -> Outcome | None:
+    def _mask_kept_update(self, task: PodTask) -> TaskOutcome | None:
         """Answer without waiting for the GPU again; ``None`` if the task has to train after all."""
         _jobs.limit_kept_update(task, self._config, may_train=False)
         try:
@@ -391,7 +391,7 @@ class PodExecutor:
             _jobs.limit_kept_update(task, self._config, may_train=True)
             return None
 
-    def _with_retries(self, task: PodTask, kind: Kind) -> Outcome:
+    def _with_retries(self, task: PodTask, kind: Kind) -> TaskOutcome:
         attempt = 0
         while True:
             try:
@@ -412,7 +412,7 @@ class PodExecutor:
             finally:
                 self._jobs.clear()
 
-    def _attempt(self, task: PodTask, kind: Kind) -> Outcome:
+    def _attempt(self, task: PodTask, kind: Kind) -> TaskOutcome:
         self._reservation.check(task, kind)
         job = self._jobs.create(task)
         job.needs_isolation = self._config.require_network_policy and task.runs_custom_code
@@ -452,7 +452,7 @@ class PodExecutor:
             return dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
         return outcome
 
-    def _run_job(self, pod: Pod, job: Job, task: PodTask) -> Outcome:
+    def _run_job(self, pod: Pod, job: PodJob, task: PodTask) -> TaskOutcome:
         pod.free_at = None
         pod.session.offer(job)
         outcome = None
@@ -471,7 +471,7 @@ class PodExecutor:
             self.gpu_s += self._gpu_s(pod, job, outcome)
             self._monitor.log_output(job._heartbeats.take_output() + str((job.outcome or {}).get("output") or ""))
 
-    def _gpu_s(self, pod: Pod, job: Job, outcome: Outcome | None) -> float:
+    def _gpu_s(self, pod: Pod, job: PodJob, outcome: TaskOutcome | None) -> float:
         """Return an attempt's GPU time. A dedicated GPU counts whether or not the task has used it."""
         if pod.has_gpu and job.taken_at is not None and (outcome is None or self._config.idle_timeout_s):
             return time.monotonic() - job.taken_at
@@ -496,5 +496,5 @@ def check_permissions(cluster: Cluster, config: PodConfig) -> None:
         raise RefusedError(RBAC_DISABLED, hint="microk8s enable rbac, or allow_without_rbac = true in pods.toml")
 
 
-def _without_answer(failure: str, detail: str, began: float) -> Outcome:
-    return Outcome(failure, "", time.monotonic() - began, 0, used_gpu=False, detail=detail)
+def _without_answer(failure: str, detail: str, began: float) -> TaskOutcome:
+    return TaskOutcome(failure, "", time.monotonic() - began, 0, used_gpu=False, detail=detail)

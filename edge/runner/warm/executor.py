@@ -25,7 +25,7 @@ from edge.runner._app_directory import describe_write_error
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.grant import Grant
-from edge.runner.outcome import MessageCancelledError, Outcome
+from edge.runner.outcome import MessageCancelledError, TaskOutcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
@@ -184,7 +184,7 @@ class Executor:
         limits: Limits | None = None,
         threads: int | None = None,
         may_keep_gpu: bool = False,
-    ) -> Outcome:
+    ) -> TaskOutcome:
         """Execute a task, and return when the reply is ready or the task has failed.
 
         Args:
@@ -222,9 +222,9 @@ class Executor:
             app = self._copies.for_run(app, step.run, in_use=self._apps_in_use(), is_custom=bool(grant and self._place))
             sandbox, script_access = self._confinement(app, grant, received, packages)
         except OSError as err:
-            return Outcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
+            return TaskOutcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
         except _NoReplyError as err:
-            return Outcome(str(err), "", 0.0, 0, used_gpu=False)
+            return TaskOutcome(str(err), "", 0.0, 0, used_gpu=False)
         self._zygotes.use_packages(app, packages)
         began = time.monotonic()
         watch = Watch(limits, gpu_left_s, others=self._waiting)
@@ -282,12 +282,12 @@ class Executor:
                 self._zygotes.clear()
             failure = watch.memory_failure or str(err)
             passed_s = time.monotonic() - began
-            return Outcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
+            return TaskOutcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
         finally:
             with contextlib.suppress(OSError):
                 progress_file.unlink()
             self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
-        return Outcome(
+        return TaskOutcome(
             "",
             str(report["failure"]),
             time.monotonic() - began,

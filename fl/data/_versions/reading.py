@@ -13,7 +13,7 @@ from fl.data.tables import batches, files, header, words
 from fl.data.tables.batches import Batch, Selection
 from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, scan
 from fl.data.tables.encodings import Decoding
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.errors import TaskError
 from fl.system.extras import require
 
@@ -52,7 +52,9 @@ def read(
         form = _csv_format(path, scan(path, encoding), declared, given)
         yield batches._csv_batches(path, form, Selection.of(path, form.names, (), None))
     else:
-        request = Request(columns=(), numbers=(), separator=",", decimal=None, encoding=encoding, header=None, rules={})
+        request = ReaderArguments(
+            columns=(), numbers=(), separator=",", decimal=None, encoding=encoding, header=None, rules={}
+        )
         yield batches.read_batches(path, request, None)
 
 

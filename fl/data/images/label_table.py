@@ -25,7 +25,7 @@ from fl.data.tables import batches, csv_format, holdout_rows, words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.reader import Reader
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.errors import ConfigError, FaultError, TaskError
 from fl.system.extras import require
 
@@ -196,7 +196,7 @@ def column_names(path: Path, columns: Columns, own: SiteTask) -> list[str]:
         return names
     wanted = [own.of(columns.file or "file")[0]]
     encoding = own.encoding or columns.encoding
-    request = Request(
+    request = ReaderArguments(
         columns=wanted, numbers=(), separator=",", decimal=None, encoding=encoding, header=own.header, rules={}
     )
     with data_warnings.collect():  # about the formats of columns that are not used

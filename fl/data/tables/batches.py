@@ -22,7 +22,7 @@ from fl.data import data_warnings
 from fl.data.tables import _padded, files, header, json_records, notation, ragged_rows, readstat, words, workbook
 from fl.data.tables.csv_format import CsvFormat, detect_format, is_gzip, open_bytes, scan
 from fl.data.tables.encodings import Decoding
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.errors import TaskError
 
 BATCH_ROWS = 8192
@@ -87,7 +87,9 @@ class Selection:
         return Batch(columns=columns, kept=kept, rows=rows, **more)
 
 
-def read_batches(path: Path, request: Request, keep: Sequence[str] | None, *, optional: str = "") -> Iterator[Batch]:
+def read_batches(
+    path: Path, request: ReaderArguments, keep: Sequence[str] | None, *, optional: str = ""
+) -> Iterator[Batch]:
     """Yield the rows of a table, except the empty rows of text files and workbooks.
 
     Args:
@@ -119,7 +121,7 @@ def read_batches(path: Path, request: Request, keep: Sequence[str] | None, *, op
             yield from (batch for batch in map(_without_empty_rows, batches) if len(batch.rows))
 
 
-def _parquet(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+def _parquet(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     from pyarrow import parquet
 
     with parquet.ParquetFile(path, buffer_size=1 << 16, pre_buffer=False) as file:
@@ -134,7 +136,7 @@ def _parquet(path: Path, request: Request, keep: Sequence[str] | None) -> Iterat
             start += part.num_rows
 
 
-def _statistics_file(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+def _statistics_file(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     def locate(names: Sequence[str]) -> dict[str, int]:
         selection = Selection.of(path, names, request.columns, keep)
         return {**selection.columns, **{f"\0{name}": place for name, place in selection.kept.items()}}
@@ -145,7 +147,7 @@ def _statistics_file(path: Path, request: Request, keep: Sequence[str] | None) -
     yield Batch(columns=columns, kept=kept, rows=np.arange(1, len(next(iter(cells.values()))) + 1))
 
 
-def _workbook(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     sheet, names, rows, _, (top, left) = workbook._read_sheet(path, request)
     selection = Selection.of(path, names, request.columns, keep)
     numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
@@ -161,7 +163,7 @@ def _workbook(path: Path, request: Request, keep: Sequence[str] | None) -> Itera
     return _from_rows(selection, rows, len(rows), usual=None)
 
 
-def _json(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+def _json(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     decoding = scan(path, request.encoding)
     # A first pass collects the columns, because an object may omit the keys of its missing values.
     names: dict[str, Any] = {}
@@ -196,7 +198,7 @@ def _from_rows(selection: Selection, rows: Iterable[Sequence[Any]], count: int, 
         start += len(part)
 
 
-def _csv(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+def _csv(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     form = detect_format(path, request.columns, request.separator, scan(path, request.encoding), given=request.header)
     if len(form.names) == 1 and request.decimal == ",":  # a single column does not show its separator
         form = dataclasses.replace(form, separator=";")

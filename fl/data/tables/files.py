@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fl.data.tables import json_records, notation, readstat, text, workbook
 from fl.data.tables.header import locate
-from fl.data.tables.rules import ColumnRules, Request
+from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
 from fl.system.extras import require
@@ -139,7 +139,7 @@ def open_table(
         TaskError: If the file is missing, empty, damaged or in the wrong format for its suffix, or lacks a column.
     """
     name = path.name.lower()
-    request = Request(
+    request = ReaderArguments(
         columns=columns,
         numbers=numbers,
         separator=separator,
@@ -177,7 +177,7 @@ def reading(path: Path) -> Iterator[None]:
         yield
 
 
-def _parquet(path: Path, request: Request) -> Table:
+def _parquet(path: Path, request: ReaderArguments) -> Table:
     from pyarrow import parquet
 
     names = parquet.read_schema(path).names

@@ -13,7 +13,7 @@ from typing import Any
 from fl.data.tables import cells, header
 from fl.data.tables.csv_format import scan
 from fl.data.tables.encodings import UNDECODABLE, Decoding
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
 
@@ -21,7 +21,7 @@ _WRAPPED = "__json__"
 """The only field of a nested column: each cell as JSON, so that no cell's type depends on the other rows."""
 
 
-def read(path: Path, request: Request) -> Table:
+def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a JSON file.
 
     Raises:

@@ -22,7 +22,7 @@ from fl.data.column_mapping import SiteTask
 from fl.data.tables import batches, words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.data.tables.reader import Reader
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
 
@@ -88,7 +88,7 @@ def find(reader: Reader, table: Table, own: SiteTask) -> Patients | None:
 
 
 def _unused_columns(reader: Reader, path: Path, own: SiteTask) -> Iterable[str]:
-    request = Request(
+    request = ReaderArguments(
         columns=[own.of(name)[0] for name in reader.columns],
         numbers=(),
         separator=reader.separator,

@@ -18,7 +18,7 @@ from fl.data.access import DataAccess, check_inside
 from fl.data.column_mapping import OwnColumn, SiteTask
 from fl.data.tables import batches, files, notation, totals, words
 from fl.data.tables.header import HEADER_HINT
-from fl.data.tables.rules import Censored, ColumnRules, Request
+from fl.data.tables.rules import Censored, ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import ConfigError, TaskError
 from fl.system.encodings import check_encoding
@@ -178,7 +178,7 @@ class Reader:
             hint, public = ((text or "").replace(HEADER_HINT, fix) for text in (err.hint, err.public))
             raise TaskError(err.message, hint=hint, public=public) from err
         if self.keeps_records and not table.is_lenient:
-            whole = batches.read_batches(path, Request(**options), None)
+            whole = batches.read_batches(path, ReaderArguments(**options), None)
             table._drop_empty_rows(lambda: (row for batch in whole for row in batch.rows))
         return table
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.data.tables import cells, header, words
-from fl.data.tables.rules import ColumnRules, Request
+from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
 from fl.system.extras import require
@@ -25,7 +25,7 @@ FORMATS = {
 """For each suffix: the name of the format, and pyreadstat's function."""
 
 
-def read(path: Path, request: Request) -> Table:
+def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a file."""
     columns, note = read_cells(path, request)
     found = {
@@ -36,7 +36,7 @@ def read(path: Path, request: Request) -> Table:
 
 
 def read_cells(
-    path: Path, request: Request, locate: Callable[[Sequence[str]], Mapping[str, int]] | None = None
+    path: Path, request: ReaderArguments, locate: Callable[[Sequence[str]], Mapping[str, int]] | None = None
 ) -> tuple[dict[str, list[Any]], str]:
     """Return the requested columns, or those that ``locate`` picks from the header, and a description of the format.
 

@@ -153,7 +153,7 @@ class ColumnRules:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Request:
+class ReaderArguments:
     """The arguments that ``open_table`` passes to the reader of a file format; see there for each field."""
 
     columns: Sequence[str]

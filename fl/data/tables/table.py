@@ -17,7 +17,7 @@ from fl.arrays import F64, I64
 from fl.data import data_warnings
 from fl.data.tables import _yes_no, checks, days, notation, sentinels, words
 from fl.data.tables.days import Order
-from fl.data.tables.rules import ColumnRules, Request
+from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.errors import TaskError
 from fl.system._error_details import (
     BadCell,
@@ -89,7 +89,9 @@ class Table:
             self._drop_empty_rows()
 
     @classmethod
-    def of(cls, path: Path, columns: Mapping[str, Any], request: Request, form: Sequence[str], **more: Any) -> Table:
+    def of(
+        cls, path: Path, columns: Mapping[str, Any], request: ReaderArguments, form: Sequence[str], **more: Any
+    ) -> Table:
         """Build the table that a format reader returns for a request."""
         more |= {"decimal": request.decimal, "rules": request.rules, "is_lenient": request.is_lenient}
         return cls(path, columns, numbers=request.numbers, form=form, keeps_empty=request.keeps_empty, **more)

@@ -18,7 +18,7 @@ from fl.arrays import F64
 from fl.data.tables import header, notation, ragged_rows
 from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip, open_bytes, scan
 from fl.data.tables.encodings import UNDECODABLE
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.data.tables.table import MARKS, Table
 from fl.data.tables.words import MISSING
 
@@ -28,7 +28,7 @@ CHUNK_BYTES = 4 << 20
 MAX_THREADS = 8
 
 
-def read(path: Path, request: Request) -> Table:
+def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a CSV file.
 
     Raises:

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from fl.data.tables import cells, header
-from fl.data.tables.rules import Request
+from fl.data.tables.rules import ReaderArguments
 from fl.data.tables.table import Table
 from fl.data.tables.words import as_text, normalise
 from fl.errors import TaskError
 from fl.system.extras import require
 
 
-def read(path: Path, request: Request) -> Table:
+def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a workbook."""
     sheet, names, rows, titles = read_sheet(path, request)
     table = {
@@ -26,7 +26,7 @@ def read(path: Path, request: Request) -> Table:
     return Table.of(path, table, request, [f"sheet {sheet}"], left_out=left_out)
 
 
-def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[Any]], int]:
+def read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], list[list[Any]], int]:
     """Return the name, header, data rows and number of title rows of the sheet that has the requested columns.
 
     Raises:
@@ -35,7 +35,7 @@ def read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[
     return _read_sheet(path, request)[:4]
 
 
-def _read_sheet(path: Path, request: Request) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
+def _read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
     """As ``read_sheet``, followed by the row and the column of the first data cell in the sheet."""
     require("python_calamine", extra="tables")
     import python_calamine as calamine

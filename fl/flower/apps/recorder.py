@@ -20,7 +20,7 @@ from fl.flower.apps import contents
 from fl.flower.apps._waiting import Waiting
 from fl.flower.apps.final_model import AppModel
 from fl.flower.apps.grid import AppGrid, Charge, GridLayer, Observation, SecureRound, SecureSum
-from fl.flower.apps.rounds import Request, Rounds
+from fl.flower.apps.rounds import Rounds, UnansweredMessage
 from fl.journal import events
 from fl.journal.checkpoint import MODEL, model_path
 from fl.journal.event_log import Journal, read
@@ -263,9 +263,9 @@ class Recorder(GridLayer):
             rounds.send({key: req for key, req in zip(keys, requests, strict=True) if key in accepted}, model_digest)
         return ids
 
-    def _request(self, message: Message, timeout: float | None) -> Request:
+    def _request(self, message: Message, timeout: float | None) -> UnansweredMessage:
         metadata = message.metadata
-        return Request(
+        return UnansweredMessage(
             site=self.inner.site_of(metadata.dst_node_id),
             phase=contents.phase_of(message),
             message_type=metadata.message_type,

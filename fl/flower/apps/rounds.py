@@ -55,7 +55,7 @@ Key = tuple[int, str, str, str]
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
-class Request:
+class UnansweredMessage:
     """A message without a reply so far. ``phase`` is ``other`` or ``initialise`` if it belongs to no batch."""
 
     site: str
@@ -89,7 +89,7 @@ class _Batch:
     stage_survivors: list[str] = dataclasses.field(default_factory=list)
     masked_bytes: int = 0
 
-    def accepts(self, phase: str, requests: Sequence[Request]) -> bool:
+    def accepts(self, phase: str, requests: Sequence[UnansweredMessage]) -> bool:
         """Return whether messages are part of this batch."""
         if phase != self.phase or self.closed_s is not None:
             return False
@@ -119,7 +119,7 @@ class Position:
     is_masked: bool = False
     training: _Batch | None = None
     evaluations: list[_Batch] = dataclasses.field(default_factory=list)
-    requests: dict[str, Request] = dataclasses.field(default_factory=dict)
+    requests: dict[str, UnansweredMessage] = dataclasses.field(default_factory=dict)
     metric_names: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     errors: dict[str, str | None] = dataclasses.field(default_factory=dict)
     """Each site's first error; ``None`` once it has sent a result."""
@@ -143,7 +143,7 @@ class Rounds:
 
     # ---- messages ----
 
-    def send(self, requests: Mapping[str, Request], model_digest: str) -> None:
+    def send(self, requests: Mapping[str, UnansweredMessage], model_digest: str) -> None:
         """Record messages that were pushed together, by their ids."""
         position = self.position
         for phase in ("initialise", "train", "secagg", "evaluate", "query"):
@@ -188,7 +188,7 @@ class Rounds:
             else:
                 self._fail(request, contents.Failure("timeout", "no reply in time"), self._since(request.sent_s))
 
-    def open_secure_round(self, requests: Sequence[Request], model_digest: str) -> None:
+    def open_secure_round(self, requests: Sequence[UnansweredMessage], model_digest: str) -> None:
         """Record the start of a round of ``SecureGrid``."""
         self._open("secagg", requests, model_digest)
 
@@ -293,13 +293,15 @@ class Rounds:
         fields = saved["position"]
         fields["training"] = fields["training"] and _Batch(**fields["training"] | {"opened_s": now_s})
         fields["evaluations"] = [_Batch(**batch) for batch in fields["evaluations"]]
-        fields["requests"] = {key: Request(**value | {"sent_s": now_s}) for key, value in fields["requests"].items()}
+        fields["requests"] = {
+            key: UnansweredMessage(**value | {"sent_s": now_s}) for key, value in fields["requests"].items()
+        }
         self.position = Position(**fields)
         self._seen = Counter({tuple(key): count for key, count in saved["seen"]})
 
     # ---- batches ----
 
-    def _batch_for(self, phase: str, requests: Sequence[Request], model_digest: str) -> _Batch | None:
+    def _batch_for(self, phase: str, requests: Sequence[UnansweredMessage], model_digest: str) -> _Batch | None:
         """Return the batch that messages join or start; ``None`` if they are not part of a round."""
         position = self.position
         training, in_strategy = position.training, position.strategy_round is not None
@@ -323,14 +325,14 @@ class Rounds:
             self._commit()
         return self._open_evaluation(requests)
 
-    def _batch_of(self, request: Request) -> _Batch | None:
+    def _batch_of(self, request: UnansweredMessage) -> _Batch | None:
         """Return the batch of a message, if it is still open."""
         for batch in (self.position.training, *reversed(self.position.evaluations)):
             if batch and (batch.round, batch.phase, batch.closed_s) == (request.round, request.phase, None):
                 return batch
         return None
 
-    def _open(self, phase: str, requests: Sequence[Request], model_digest: str) -> _Batch:
+    def _open(self, phase: str, requests: Sequence[UnansweredMessage], model_digest: str) -> _Batch:
         position = self.position
         self._commit()
         for evaluation in [batch for batch in position.evaluations if not batch.waiting]:
@@ -364,7 +366,7 @@ class Rounds:
         self._extend(batch, requests)
         return batch
 
-    def _open_evaluation(self, requests: Sequence[Request]) -> _Batch:
+    def _open_evaluation(self, requests: Sequence[UnansweredMessage]) -> _Batch:
         number = self.position.evaluated_round = self.position.round
         self.emit(
             events.EvaluationOpened(
@@ -379,7 +381,7 @@ class Rounds:
         self._extend(batch, requests)
         return batch
 
-    def _extend(self, batch: _Batch, requests: Sequence[Request]) -> None:
+    def _extend(self, batch: _Batch, requests: Sequence[UnansweredMessage]) -> None:
         """Add sites to a batch. The journal decides which are new, because threads may call in another order."""
         if not requests:
             return
@@ -392,7 +394,7 @@ class Rounds:
                 events.CohortExtended(round=batch.round, phase=batch.phase, sites=sites, sent_bytes=sent_bytes)
             )
 
-    def _settle(self, batch: _Batch, request: Request, because: str) -> None:
+    def _settle(self, batch: _Batch, request: UnansweredMessage, because: str) -> None:
         """Count a message as answered or expired, and close its stage or batch if it was the last."""
         batch.waiting -= 1
         if batch.waiting or (batch.group and not request.stage):
@@ -493,7 +495,7 @@ class Rounds:
             is_late = batch is None and request.phase != "evaluate"
             self._emit_result(request, batch, found, contents.size_bytes(reply), waited_s, is_late=is_late)
 
-    def _is_recorded(self, request: Request) -> bool:
+    def _is_recorded(self, request: UnansweredMessage) -> bool:
         """Return whether the journal has the reply to a round's train or query message in that round."""
         if request.phase not in ("train", "query"):
             return False
@@ -501,7 +503,7 @@ class Rounds:
         landed = entry.landed.get(request.site)
         return request.site in entry.failed or (landed is not None and landed.late_from in (0, request.round))
 
-    def _land(self, request: Request, batch: _Batch | None, reply: Message, waited_s: float) -> None:
+    def _land(self, request: UnansweredMessage, batch: _Batch | None, reply: Message, waited_s: float) -> None:
         position, site = self.position, request.site
         found, size_bytes = self._limit(f"site {site}", contents.measure_reply(reply)), contents.size_bytes(reply)
         if request.stage:
@@ -526,7 +528,7 @@ class Rounds:
 
     def _emit_result(
         self,
-        request: Request,
+        request: UnansweredMessage,
         batch: _Batch | None,
         found: Measurements,
         size_bytes: int,
@@ -604,7 +606,7 @@ class Rounds:
             )
         )
 
-    def _fail(self, request: Request, failure: contents.Failure, waited_s: float) -> None:
+    def _fail(self, request: UnansweredMessage, failure: contents.Failure, waited_s: float) -> None:
         if revocation.explains(failure.code, request.site, _revoked_sites):
             failure = contents.Failure(revocation.CODE, revocation.REASON)
         number, phase, site, reason = request.round, request.phase, request.site, failure.reason
@@ -691,17 +693,17 @@ def _revoked_sites() -> list[str]:
     return GatewayClient.from_environment().revoked()
 
 
-def _sites(requests: Sequence[Request]) -> tuple[str, ...]:
+def _sites(requests: Sequence[UnansweredMessage]) -> tuple[str, ...]:
     return tuple(sorted({request.site for request in requests}))
 
 
-def _group(requests: Sequence[Request]) -> str:
+def _group(requests: Sequence[UnansweredMessage]) -> str:
     return requests[0].group if len(requests) == 1 else ""
 
 
-def _deadline_s(requests: Sequence[Request]) -> float:
+def _deadline_s(requests: Sequence[UnansweredMessage]) -> float:
     return round(max((request.deadline_s for request in requests), default=0.0), 3)
 
 
-def _mean_bytes(requests: Sequence[Request]) -> int:
+def _mean_bytes(requests: Sequence[UnansweredMessage]) -> int:
     return sum(request.size_bytes for request in requests) // max(1, len(requests))

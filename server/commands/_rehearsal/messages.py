@@ -54,7 +54,7 @@ class Training:
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
-class Outcome:
+class OrderOutcome:
     """The results of an order."""
 
     trainings: list[Training] = dataclasses.field(default_factory=list)

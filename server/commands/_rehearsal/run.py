@@ -28,7 +28,7 @@ from fl.system.task_confinement import Access
 from server.commands._code.trial import library_path
 from server.commands._rehearsal import confining
 from server.commands._rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
-from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, Outcome, Step
+from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step
 
 _BOOTSTRAP = f"""
 import os, pathlib, pickle, runpy, sys
@@ -124,7 +124,7 @@ class _Rehearsal:
         )
         return trainings.answers() | about_sets(reseeded.sets, restarted.sets, may_resample=True)
 
-    def _process(self, *steps: Step, state_of: Step | None = None, describes_sets: bool = False) -> Outcome:
+    def _process(self, *steps: Step, state_of: Step | None = None, describes_sets: bool = False) -> OrderOutcome:
         """Take some steps in a new process. It has no site state, or that of the process that began with a step."""
         base = self.scratch / steps[0].name
         order = Order(
@@ -154,7 +154,7 @@ class _Rehearsal:
             last_line = base.with_suffix(".log").read_text(errors="replace").strip().rpartition("\n")[2]
             problem = f"the rehearsal's process ended with status {status}: {one_line(last_line, 300) or 'no output'}"
             raise TaskError(printable(problem), hint=self._hint(""))
-        outcome: Outcome = pickle.loads(base.with_suffix(".outcome").read_bytes())  # noqa: S301  # from the child
+        outcome: OrderOutcome = pickle.loads(base.with_suffix(".outcome").read_bytes())  # noqa: S301  # from the child
         if outcome.error:
             raise TaskError(printable(f"in the rehearsal, {outcome.error}"), hint=self._hint(outcome.hint))
         self.warnings += outcome.warnings

@@ -37,18 +37,18 @@ from fl.tasks.interface import _evidence, _kept
 from fl.tasks.interface.site import use_site
 from fl.tasks.runtime import _work_directory
 from fl.tasks.trainer._selection import trainer_of
-from fl.worker.job import Job
+from fl.worker.job import WorkerJob
 from fl.worker.state_store import DirectoryStore
 from fl.worker.worker import Worker
 from fl.workflows.standardisation import from_moments
 from server.commands._code.trial_process import describe_error
-from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, Outcome, Step, Training
+from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step, Training
 
 
 class _RaisingWorker(Worker):
     """Does not redact an error, because the data is the user's own."""
 
-    def _failure(self, request: Request, err: Exception, job: Job | None) -> NoReturn:
+    def _failure(self, request: Request, err: Exception, job: WorkerJob | None) -> NoReturn:
         raise err
 
 
@@ -56,7 +56,7 @@ class _Session:
     """One process of a site."""
 
     def __init__(self, order: Order) -> None:
-        self.outcome = Outcome()
+        self.outcome = OrderOutcome()
         self._order = order
         self._config = order.config
         self._bundle = Path.cwd()

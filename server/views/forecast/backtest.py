@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from server.store.tables import Run
 from server.views._rows import from_row
-from server.views.forecast.result import Backtest, Outcome, parse_stored
+from server.views.forecast.result import Backtest, ForecastOutcome, parse_stored
 from server.views.page import Visible, restrict
 
 
@@ -43,7 +43,7 @@ def backtest(
         else:
             forecast_s, error = estimate.duration_s, estimate.duration_s / actual_s - 1
             outcomes.append(
-                from_row(Outcome, estimate, run=name, forecast_s=forecast_s, actual_s=actual_s, error=error)
+                from_row(ForecastOutcome, estimate, run=name, forecast_s=forecast_s, actual_s=actual_s, error=error)
             )
     return Backtest(
         outcomes=tuple(outcomes),

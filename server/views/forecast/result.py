@@ -99,7 +99,7 @@ def parse_stored(text: str | None) -> StoredForecast | None:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class ForecastOutcome:
     """A completed run, and the forecast that was stored at its start."""
 
     run: str
@@ -116,7 +116,7 @@ class Outcome:
 class Backtest:
     """The accuracy of the duration forecasts of recent runs."""
 
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[ForecastOutcome, ...]
     """Newest first."""
     median_error: float | None
     """The median absolute relative error; ``None`` without outcomes."""

@@ -17,7 +17,7 @@ from simulations.engine.flower.seeding import seed_all
 
 
 @dataclasses.dataclass(slots=True)
-class Job:
+class NodeJob:
     """A message for a node.
 
     Attributes:
@@ -84,7 +84,7 @@ class Client:
     seed: int
     threads: int
 
-    def answer(self, job: Job, context: Context) -> Answer:
+    def answer(self, job: NodeJob, context: Context) -> Answer:
         """Call the app. The global generators and torch's thread count are not restored afterwards.
 
         Args:
@@ -104,7 +104,7 @@ class Client:
         return Answer(job.serial, copy_message(reply), copy_context(context))
 
 
-def crashed(job: Job, reason: str) -> Answer:
+def crashed(job: NodeJob, reason: str) -> Answer:
     """Return the error reply for a job whose worker process crashed."""
     error = Error(CRASHED, reason)
     return Answer(job.serial, Message(error, reply_to=job.message), failure=Failure((reason,), reason, reason))
@@ -119,7 +119,7 @@ def _check(reply: object, message: Message) -> None:
         )
 
 
-def _failed(job: Job, err: BaseException, context: Context) -> Answer:
+def _failed(job: NodeJob, err: BaseException, context: Context) -> Answer:
     frames = tuple(f"{frame.filename}:{frame.lineno}" for frame in traceback.extract_tb(err.__traceback__))
     text = "".join(traceback.format_exception(err))
     error = Error(

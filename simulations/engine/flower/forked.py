@@ -18,7 +18,7 @@ from multiprocessing.connection import Connection
 from flwr.app import Context
 
 from simulations.engine._worker_pool import Crash, ServedProcess, WorkerPool
-from simulations.engine.flower.client import Answer, Client, Job, crashed
+from simulations.engine.flower.client import Answer, Client, NodeJob, crashed
 from simulations.engine.flower.contexts import Contexts
 from simulations.engine.flower.sequential import has_expired
 from simulations.engine.process import ForkServer
@@ -44,7 +44,7 @@ class ForkedDispatcher:
 
     def __init__(self, client: Client, contexts: Contexts, workers: int) -> None:
         self._contexts = contexts
-        self._queue: deque[Job] = deque()
+        self._queue: deque[NodeJob] = deque()
         self._done: list[Answer] = []
         self._crashes: dict[int, int] = {}
         self._fork_server = ForkServer(lambda pipe: _serve(client, pipe))
@@ -61,7 +61,7 @@ class ForkedDispatcher:
         """The workers' process IDs."""
         return [worker.pid for worker in self._workers]
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: NodeJob) -> None:
         """Start a job as soon as a worker is free and the node's earlier jobs are done."""
         self._queue.append(job)
         self._dispatch()
@@ -104,7 +104,7 @@ class ForkedDispatcher:
                 with contextlib.suppress(ConnectionError):  # it has died since its last answer, which the pool detects
                     running.send_job(job, self._contexts.of(job.node_id))
 
-    def _next(self, busy: set[int]) -> Job | None:
+    def _next(self, busy: set[int]) -> NodeJob | None:
         index = 0
         while index < len(self._queue):
             if has_expired(self._queue[index]):
@@ -123,7 +123,7 @@ class ForkedDispatcher:
             self._contexts.keep(answer.context)
         self._done.append(answer)
 
-    def _handle_crash(self, job: Job) -> None:
+    def _handle_crash(self, job: NodeJob) -> None:
         """Requeue a crashed worker's job, or fail the job if it has crashed too many workers."""
         self._crashes[job.serial] = self._crashes.get(job.serial, 0) + 1
         if self._crashes[job.serial] < MAX_CRASHES:
@@ -146,12 +146,12 @@ class _Worker(ServedProcess):
 
     def __init__(self, pid: int, pipe: Connection) -> None:
         super().__init__(pid, pipe)
-        self.job: Job | None = None
+        self.job: NodeJob | None = None
         self._cache: dict[int, _CacheEntry] = {}
         self._jobs_sent = 0
         self._numbers = 0
 
-    def send_job(self, job: Job, context: Context) -> None:
+    def send_job(self, job: NodeJob, context: Context) -> None:
         """Send a job, replacing data that the worker has cached with cache keys."""
         self.job = job
         self._jobs_sent += 1

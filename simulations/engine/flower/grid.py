@@ -21,7 +21,7 @@ from fl.flower.wire.app_messages import _ObjectIds
 from fl.flower.wire.messages import set_id
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, set_source
 from fl.protocol.site_names import NumberedSiteNames
-from simulations.engine.flower.client import Answer, Job
+from simulations.engine.flower.client import Answer, NodeJob
 from simulations.engine.flower.records import copy_message
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.flower.site_log import SiteLog
@@ -38,7 +38,7 @@ log = logging.getLogger("flwr")
 class Dispatcher(Protocol):
     """Executes jobs, either in this process (``sequential``) or in workers (``forked``)."""
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: NodeJob) -> None:
         """Queue a job. The jobs of one node run in submission order."""
         ...
 
@@ -225,7 +225,7 @@ class InProcessGrid(AppGrid):
         if message_id in self._sent:
             return message_id
         self._sent[message_id] = _Sent(copy.copy(message.metadata))
-        job = Job(self._serial, copied, self._next_seed_key(message.metadata.dst_node_id))
+        job = NodeJob(self._serial, copied, self._next_seed_key(message.metadata.dst_node_id))
         job.message.metadata.delivered_at = _now()
         self._serial += 1
         self._dispatcher.submit(job)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 
-from simulations.engine.flower.client import Answer, Client, Job
+from simulations.engine.flower.client import Answer, Client, NodeJob
 from simulations.engine.flower.contexts import Contexts
 
 
@@ -20,9 +20,9 @@ class SequentialDispatcher:
     def __init__(self, client: Client, contexts: Contexts) -> None:
         self._client = client
         self._contexts = contexts
-        self._queue: deque[Job] = deque()
+        self._queue: deque[NodeJob] = deque()
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: NodeJob) -> None:
         """Put a job at the end of the queue; nothing runs yet."""
         self._queue.append(job)
 
@@ -47,7 +47,7 @@ class SequentialDispatcher:
         self._queue.clear()
 
 
-def has_expired(job: Job) -> bool:
+def has_expired(job: NodeJob) -> bool:
     """Whether a message is too old to be delivered."""
     metadata = job.message.metadata
     return metadata.created_at + metadata.ttl <= time.time()

@@ -30,7 +30,7 @@ from simulations.engine.ray.actors import ATTEMPTS, Actor, ActorLostError, Actor
 from simulations.engine.ray.connection import RayOptions, connected
 from simulations.engine.ray.environment import Environment
 from simulations.engine.ray.site_actor import Broadcast, SiteActor, Status
-from simulations.engine.work import BLOCK, Executor, Job, Model, groups
+from simulations.engine.work import BLOCK, Executor, Model, SimulatedJob, groups
 from simulations.engine.worker_spec import WorkerSpec
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ def choose_on_ray(
     spec: WorkerSpec,
     config: EngineConfig,
     executors: ExecutorFactory,
-    jobs: Sequence[Job],
+    jobs: Sequence[SimulatedJob],
     model: Model,
     *,
     left: int,
@@ -138,7 +138,7 @@ class _Call:
         is_done: Whether the actor has completed the call.
     """
 
-    groups: Sequence[Sequence[Job]]
+    groups: Sequence[Sequence[SimulatedJob]]
     deaths: int = 0
     actor: Actor | None = None
     replies: Any = None
@@ -167,7 +167,7 @@ class RayExecutor:
         self._unconsumed: deque[_Call] = deque()
         self._group_s: dict[str, float] = {}
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``. Closing the iterator early discards the pending jobs."""
         if model is None or not jobs or not is_portable(jobs[0]):
             yield from self._sequential.execute(jobs, model)
@@ -193,7 +193,7 @@ class RayExecutor:
         self._unconsumed.clear()
         self._model = self._broadcast = None
 
-    def _submit(self, waiting: deque[Sequence[Job]], model_bytes: int) -> None:
+    def _submit(self, waiting: deque[Sequence[SimulatedJob]], model_bytes: int) -> None:
         """Give each actor work, starting with the calls that must be repeated."""
         loads = Counter(call.actor for call in self._running.values())
         repeats = deque(call for call in self._unconsumed if call.actor is None and call.deaths < ATTEMPTS)
@@ -210,7 +210,7 @@ class RayExecutor:
             status, call.replies = actor.handle.execute.options(num_returns=2).remote(self._broadcast, by_value)
             call.actor, self._running[status] = actor, call
 
-    def _groups_per_call(self, waiting: deque[Sequence[Job]], model_bytes: int) -> int:
+    def _groups_per_call(self, waiting: deque[Sequence[SimulatedJob]], model_bytes: int) -> int:
         group_s = self._group_s.get(waiting[0][0].request.phase, CALL_S)
         by_size = CALL_BYTES // max(1, model_bytes * self._plan.width)
         return max(1, min(int(CALL_S / group_s), by_size, -(-len(waiting) // len(self._actors.ready))))

@@ -25,7 +25,7 @@ from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.guard import Watched
 from simulations.engine.ray.actors import ActorBase
 from simulations.engine.sequential import Sequential
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Model, SimulatedJob
 from simulations.engine.worker_spec import WorkerSpec
 
 
@@ -101,7 +101,13 @@ class SiteActor(ActorBase):
         logging.getLogger().handlers = [self._logs]
 
     def choose(
-        self, broadcast: Broadcast, config: EngineConfig, jobs: Sequence[Job], left: int, exact: bool, actors: int
+        self,
+        broadcast: Broadcast,
+        config: EngineConfig,
+        jobs: Sequence[SimulatedJob],
+        left: int,
+        exact: bool,
+        actors: int,
     ) -> Choice | FLError:
         """Choose the plan on the hardware that will run it. The mode ``pool`` or ``sequential`` needs no timing."""
         try:
@@ -123,7 +129,7 @@ class SiteActor(ActorBase):
             self._logs.drain()  # the trial's results are discarded
 
     def execute(
-        self, broadcast: Broadcast, groups: Sequence[Sequence[Job]]
+        self, broadcast: Broadcast, groups: Sequence[Sequence[SimulatedJob]]
     ) -> tuple[Status | FLError, list[PackedReply]]:
         """Run groups of jobs, and return the replies in order."""
         model = self._model(broadcast)
@@ -152,7 +158,7 @@ class SiteActor(ActorBase):
             self._executors = _ActorExecutors(task, training, sequential, broadcast.model.layout)
         return self._executors
 
-    def _create_executor(self, broadcast: Broadcast, job: Job, model: Model) -> Executor:
+    def _create_executor(self, broadcast: Broadcast, job: SimulatedJob, model: Model) -> Executor:
         executors, plan = self._factory(broadcast), broadcast.plan
         state = StateCheck(executors)
         try:
@@ -166,7 +172,7 @@ class SiteActor(ActorBase):
         return Watched(inner, executors.snapshot(copies_bytes=0), plan.width, restores=False)
 
 
-def _warm_up(state: StateCheck, job: Job, model: Model) -> None:
+def _warm_up(state: StateCheck, job: SimulatedJob, model: Model) -> None:
     """Fill the task's caches, so that they do not count as state. A forked worker inherits them instead."""
     if not state.writer:  # a probe would write files
         state.load_data(job)

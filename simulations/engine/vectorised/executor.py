@@ -39,7 +39,7 @@ from simulations.engine.vectorised.parameters import Parameters
 from simulations.engine.vectorised.program import Program, has_default, precision_of
 from simulations.engine.vectorised.randomness import global_states
 from simulations.engine.vectorised.support import UnsupportedError
-from simulations.engine.work import BLOCK, Executor, Job, Model, groups
+from simulations.engine.work import BLOCK, Executor, Model, SimulatedJob, groups
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,7 @@ class Vectorised:
         """See ``Executor``."""
         return BLOCK * self.width
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         """See ``Executor``."""
         self.skipped_task_code = False
         if model is None or not jobs or jobs[0].request.phase != "train" or jobs[0].needs_worker or self._is_abandoned:
@@ -171,7 +171,7 @@ class Vectorised:
             )
             log.log(level, "cannot vectorise (%s); training the sites sequentially", disclosure.private(err))
 
-    def _train(self, jobs: Sequence[Job], model: Model) -> list[Reply]:
+    def _train(self, jobs: Sequence[SimulatedJob], model: Model) -> list[Reply]:
         """Train a group of sites, and return their replies."""
         if self._is_abandoned:
             return _copied(self._sequential.execute(jobs, model))
@@ -198,7 +198,7 @@ class Vectorised:
         self.skipped_task_code = is_cached and not rest and not self._runs_user_code
         return [replies[job.site.id] for job in jobs]
 
-    def _examples(self, job: Job) -> lanes.Examples | None:
+    def _examples(self, job: SimulatedJob) -> lanes.Examples | None:
         """Return a site's examples, or ``None`` if they cannot be loaded; the sequential fallback reports why."""
         try:
             return self._example_cache.get(job.site, job.request.seed, round_number=job.request.round)
@@ -210,7 +210,9 @@ class Vectorised:
         except Exception:
             return None
 
-    def _train_batched(self, jobs: Sequence[Job], examples: Sequence[lanes.Examples], model: Model) -> dict[str, Reply]:
+    def _train_batched(
+        self, jobs: Sequence[SimulatedJob], examples: Sequence[lanes.Examples], model: Model
+    ) -> dict[str, Reply]:
         started_s = time.perf_counter()
         request = jobs[0].request
         training = training_config_for(request, self._training)

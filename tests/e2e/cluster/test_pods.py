@@ -360,7 +360,7 @@ def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make
     hidden = 60_000
     terms = {"epsilon": 4.0, "delta": 1e-5, "answers": 9, "mode": "local", "clip": 1.0, "limits": {}}
     request = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy={"run": "digits", "terms": terms})
-    job = records.Job(request=request, task={"name": "digits", "network": "mlp", "hidden": hidden}, training={})
+    job = records.RunFileJob(request=request, task={"name": "digits", "network": "mlp", "hidden": hidden}, training={})
     shapes = {"1.weight": (hidden, 64), "1.bias": (hidden,), "3.weight": (10, hidden), "3.bias": (10,)}
     model = records.pack({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
     fab = bundles.pack({"pyproject.toml": PYPROJECT.encode()})

@@ -62,7 +62,7 @@ def test_a_policy_without_approvals_runs_only_a_bundle_without_code_that_names_a
 
     def ask(task, files):
         request = Request(phase="initialise", round=0, attempt=1, seed=1)
-        job = records.Job(request=request, task={"name": task}, training={})
+        job = records.RunFileJob(request=request, task={"name": task}, training={})
         return site.ask(bundles.pack(files), records.encode_job(job, None))
 
     assert ask("digits", files).content.array_records
@@ -92,6 +92,6 @@ def test_admission_lets_the_fraction_leave_only_without_any_protection(tmp_path,
     request = egress.request(protection=protection)
     if fields is not None:
         training = Request(phase="train", round=1, attempt=1, seed=1)
-        job = records.Job(request=dataclasses.replace(training, **fields), task={"name": "digits"}, training={})
+        job = records.RunFileJob(request=dataclasses.replace(training, **fields), task={"name": "digits"}, training={})
         request = dataclasses.replace(request, job=job, is_run_file=True)
     assert admit(home, home.site(), Policy.from_file(home.policy), request).shares_progress is is_shared

@@ -174,7 +174,7 @@ RUN_FILE = bundles.pack({"pyproject.toml": PROJECT.replace("probe_app:app", "fl.
 def task_process(site, run_id, name="digits"):
     """Evaluate a model, and return the task processes that exist afterwards."""
     request = Request(phase="evaluate", round=1, attempt=0, seed=1)
-    job = records.Job(request=request, task={"name": name, "network": "linear"}, training={})
+    job = records.RunFileJob(request=request, task={"name": name, "network": "linear"}, training={})
     model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.zeros(10, np.float32)})
     reply = site.ask(RUN_FILE, records.encode_job(job, model), run_id=run_id, kind="evaluate")
     assert records.decode_reply("", request, reply.content).failure is None

@@ -7,12 +7,12 @@ import pytest
 
 from edge.request import SiteRequest
 from edge.runner import clientapp
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.pods import _jobs, _pool, _timing
 from edge.runner.pods._pod import PodTask
 from edge.runner.run_step import RunStep
 from fl.errors import BusyError, RefusedError
-from fl.flower.records import Job, encode_reply
+from fl.flower.records import RunFileJob, encode_reply
 from fl.flower.wire import messages
 from fl.link import task_file
 from fl.protocol import operations
@@ -29,7 +29,7 @@ STAGES = ("advertise", "share", "mask", "agree", "unmask")
 
 
 def step_of(operation, stage="", run="a", is_builtin=False):
-    job = Job(request=operation.request(round=1, attempt=1, seed=0, stage=stage), task={}, training={})
+    job = RunFileJob(request=operation.request(round=1, attempt=1, seed=0, stage=stage), task={}, training={})
     keys = {"run_id": 5, "message_type": "train", "app_digest": "", "is_builtin": is_builtin}
     return RunStep.of(SiteRequest(study=Study(run=run), job=job, **keys), "", {})
 
@@ -176,7 +176,7 @@ def test_the_error_of_a_run_files_task_counts_as_a_failure_and_a_refusal_does_no
     for key, piece in parts.objects.items():
         writer.add(clientapp.OBJECT + key, piece.deflate())
     writer.finish()
-    assert _jobs.has_app_failed(Outcome("", "", 0.0, 0, False), tmp_path / "answered") == expected
+    assert _jobs.has_app_failed(TaskOutcome("", "", 0.0, 0, False), tmp_path / "answered") == expected
 
 
 @pytest.mark.parametrize(

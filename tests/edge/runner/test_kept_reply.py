@@ -47,7 +47,7 @@ def train(site, run, *, request=REQUEST, bias=0.0, files=FILES, sleep_s=0.8, bat
     run_id = next(_run_ids)
     studies.store(Home(site.home), run_id, Study(run=run, **study))
     training = {"learning_rate": sleep_s, "batch_size": batch_size}
-    job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training=training)
+    job = records.RunFileJob(request=request, task={"name": "slow:Slow", "network": "linear"}, training=training)
     model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.full(10, bias, np.float32)})
     message = site.ask(bundles.pack(files), records.encode_job(job, model), run_id=run_id)
     if message.has_error():

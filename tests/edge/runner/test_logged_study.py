@@ -24,7 +24,7 @@ def test_requests_that_differ_only_in_a_selection_are_told_apart(make_site, tmp_
 
     def ask(**keys):
         request = CheckData(with_counts=True).request(round=0, attempt=1, seed=1)
-        job = records.Job(request=request, task=TASK | keys, training={})
+        job = records.RunFileJob(request=request, task=TASK | keys, training={})
         site.ask(BUILTIN_BUNDLE, records.encode_job(job, None), run_id=1)
         return entries(home)[-1]
 

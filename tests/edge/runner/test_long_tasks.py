@@ -167,7 +167,7 @@ def test_a_tasks_error_names_its_line_unless_the_run_is_private(site, source, te
     project = PROJECT.replace("probe_app:app", clientapp.RUN_FILE_APP)
     fab = bundles.pack({"pyproject.toml": project.encode(), "probe_server.py": b"", "ecg.py": source.encode()})
     request = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy=terms)
-    job = records.Job(request=request, task={"name": "ecg:Ecg"}, training={})
+    job = records.RunFileJob(request=request, task={"name": "ecg:Ecg"}, training={})
     reply = site.ask(fab, records.encode_job(job, records.pack({"weight": np.ones((1, 1), np.float32)})))
     assert re.fullmatch(expected, records.decode_reply("probe", request, reply.content).failure.reason)
 

@@ -22,7 +22,7 @@ from edge.runner.pods import failures, spec, state_files
 from edge.runner.pods.client import REVISION_HEADER
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
-from edge.runner.pods.endpoint import Endpoint, Job
+from edge.runner.pods.endpoint import Endpoint, PodJob
 from edge.runner.pods.spec import Owner, PodParameters
 from edge.runner.task_state import TaskState
 from fl.config import load
@@ -305,7 +305,7 @@ def job_of(tmp_path, number=1, **order):
         paths[name] = tmp_path / f"{number}-{name}"
         paths[name].write_bytes(f"{name} {number}".encode())
     outputs = {"answered": tmp_path / f"{number}-answered", "secagg": tmp_path / f"{number}-back"}
-    return Job(number=number, order=order, inputs=paths, outputs=outputs)
+    return PodJob(number=number, order=order, inputs=paths, outputs=outputs)
 
 
 def test_a_pod_sees_its_own_task_and_no_other(endpoint, tmp_path):

@@ -60,7 +60,7 @@ NO_WHEEL = "the wheelhouse has no compatible wheel of tool"
 
 
 def job_for(operation, **options):
-    return records.Job(request=operation.request(round=0, attempt=1, seed=1), task=TASK | options, training={})
+    return records.RunFileJob(request=operation.request(round=0, attempt=1, seed=1), task=TASK | options, training={})
 
 
 def ask(site, operation, *, run_id=1, keep_loaded=None, **options):
@@ -153,7 +153,7 @@ def test_a_training_does_not_find_its_checkpoint_but_kept_data_finds_its_files(m
     bundle = signing._task_bundle({"lab.py": RESUMING, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
     for number in (1, 2):
         request = Train().request(round=number, attempt=1, seed=1)
-        job = records.Job(request=request, task={"name": "lab:Resuming"}, training={})
+        job = records.RunFileJob(request=request, task={"name": "lab:Resuming"}, training={})
         model = records.pack({"weight": np.full((1, 1), 10.0 * number, np.float32)})
         message = site.ask(bundle, records.encode_job(job, model, keep_loaded=keep_loaded), run_id=1)
         reply = records.decode_reply("", request, message.content)

@@ -9,7 +9,7 @@ from edge.home import SiteFile
 from edge.runner import _reuse
 from edge.runner.run_step import _KEY_STAGES, RunStep
 from fl.errors import ConfigError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.port import Request
@@ -27,7 +27,9 @@ def _no_earlier_runs(monkeypatch):
 
 
 def request_for(task="digits", keep_loaded=None, protection="", phase="train", **fields):
-    job = Job(request=Request(phase=phase, round=1, attempt=1, seed=1, **fields), task={"name": task}, training={})
+    job = RunFileJob(
+        request=Request(phase=phase, round=1, attempt=1, seed=1, **fields), task={"name": task}, training={}
+    )
     request = egress.request(protection=protection)
     return dataclasses.replace(request, job=job, is_run_file=True, is_builtin=":" not in task, keep_loaded=keep_loaded)
 

@@ -22,7 +22,7 @@ from edge.runner.run_step import RunStep
 from edge.status import pod_usage
 from fl.config import load
 from fl.errors import BusyError, RefusedError
-from fl.flower.records import Job
+from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
 from fl.protocol.port import Request
 from fl.protocol.study import Study
@@ -135,7 +135,9 @@ def test_the_status_shows_the_recommendation_and_whether_it_is_applied(tmp_path)
 )
 def test_a_message_is_placed_in_its_round(kind, job, records, expected):
     if job:
-        job = Job(request=Request(phase=job[0], round=job[1], stage=job[2], attempt=1, seed=0), task={}, training={})
+        job = RunFileJob(
+            request=Request(phase=job[0], round=job[1], stage=job[2], attempt=1, seed=0), task={}, training={}
+        )
     message = message_for(5, RecordDict({name: ConfigRecord({"stage": stage}) for name, stage in records.items()}))
     objects = {key: piece.deflate() for key, piece in messages.split_message(message).objects.items()}
     request = SiteRequest(study=Study(run="heart"), run_id=5, message_type=kind, app_digest="", job=job)

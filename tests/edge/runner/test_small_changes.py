@@ -54,7 +54,9 @@ class Hospital(Owner):
         run_id = next(_run_ids)
         study = Study(run=f"{self.directory.name}-{run}", dataset=self.dataset, purpose=purpose)
         studies.store(self.home, run_id, study)
-        job = records.Job(request=operation.request(round=0, attempt=1, seed=1, **request), task=task, training={})
+        job = records.RunFileJob(
+            request=operation.request(round=0, attempt=1, seed=1, **request), task=task, training={}
+        )
         self.reply = self.site.ask(BUILTIN_BUNDLE, records.encode_job(job, None), run_id=run_id, kind="query")
         if self.reply.has_error():
             return "held" if is_pending(self.reply.error.reason) else self.reply.error.reason

@@ -40,7 +40,7 @@ def home(tmp_path):
 
 
 def task_state(home, dataset="", privacy=None, name="", **fields):
-    job = records.Job(request=Train().request(round=2, attempt=1, seed=1, privacy=privacy), task={}, training={})
+    job = records.RunFileJob(request=Train().request(round=2, attempt=1, seed=1, privacy=privacy), task={}, training={})
     messages.ensure_identity()
     message = Message(records.encode_job(job, None, **fields), 7, "train")
     objects = {key: piece.deflate() for key, piece in messages.split_message(message).objects.items()}

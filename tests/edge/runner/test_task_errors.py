@@ -39,7 +39,7 @@ def failing_in(place):
 
 
 def content_of(task, request=TRAIN):
-    job = records.Job(request=request, task=task, training={"batch_size": 4})
+    job = records.RunFileJob(request=request, task=task, training={"batch_size": 4})
     return records.encode_job(job, records.pack({"weight": np.ones((2, 1), np.float32)}))
 
 

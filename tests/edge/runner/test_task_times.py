@@ -6,7 +6,7 @@ import pytest
 from edge.home import TASKS_LOG, Home
 from edge.runner._reuse import Reuse
 from edge.runner._task_timer import TaskTimer
-from edge.runner.outcome import Outcome
+from edge.runner.outcome import TaskOutcome
 from edge.runner.run_step import RunStep
 from edge.spool import studies
 from edge.status import _round_times
@@ -43,7 +43,7 @@ def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, pol
     site.policy.write_text(opened(policy))
     studies.store(home, run_id, Study(run=f"run-{run_id}"))
     request = Request(phase="train", round=1, attempt=1, seed=1)
-    job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training={})
+    job = records.RunFileJob(request=request, task={"name": "slow:Slow", "network": "linear"}, training={})
     model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.zeros(10, np.float32)})
     message = site.ask(bundles.pack(FILES), records.encode_job(job, model), run_id=run_id)
     reply = records.decode_reply("", request, message.content)
@@ -77,7 +77,7 @@ def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, pol
 )
 def test_the_report_names_the_setting_that_would_keep_the_process(reuse, result, process):
     timer = TaskTimer()
-    outcome = Outcome("", "", 0.0, 0, False, times={"training": 0.0}, **result)
+    outcome = TaskOutcome("", "", 0.0, 0, False, times={"training": 0.0}, **result)
     timer.note_execution(outcome, RunStep(run="a", trains=True), reuse)
     assert timer.report()["process"] == process
 

@@ -46,7 +46,7 @@ def ask(site, project, operation=None, *, run_id=1, run=None, task=None, privacy
     table, bundle = project
     studies.store(Home(site.home), run_id, Study(run=run or f"run-{run_id}"))
     request = (operation or Train()).request(round=1, attempt=1, seed=1, cohort=3, privacy=privacy)
-    job = records.Job(request=request, task=task or table, training={})
+    job = records.RunFileJob(request=request, task=task or table, training={})
     message = site.ask(bundle, records.encode_job(job, records.pack(ZEROS), keep_loaded=True), run_id=run_id)
     if message.has_error():
         return message.error.reason
@@ -165,7 +165,7 @@ def test_the_review_shows_the_command_and_a_revocation_ends_the_script_and_erase
         assert words in shown
     fl("study", "approve", study.id, "--until", "2999-01-01", "--accept-risk")
 
-    job = records.Job(request=Train().request(round=1, attempt=1, seed=1, cohort=3), task=table, training={})
+    job = records.RunFileJob(request=Train().request(round=1, attempt=1, seed=1, cohort=3), task=table, training={})
     site.deliver(bundle, records.encode_job(job, records.pack(ZEROS)), run_id=4)
     wait_until(lambda: list(site.home.glob("work/*/content/files/[0-9]*")))
     (pid,) = (path.name for path in site.home.glob("work/*/content/files/[0-9]*"))

@@ -34,7 +34,7 @@ def context(**node_config: object) -> Context:
 
 def ask(request: Request, model: dict[str, np.ndarray] | None, task: dict[str, object] | None = None) -> Reply:
     """Send a message through the ClientApp, as a SuperNode does."""
-    job = records.Job(
+    job = records.RunFileJob(
         request=request,
         task=task or {"name": "digits", "network": "mlp"},
         training={"epochs": 1, "learning_rate": 0.05},
@@ -106,7 +106,7 @@ def test_an_attached_update_is_bit_identical_to_an_embedded_one(tmp_path: Path) 
     inside = ask(request, dict(begun.arrays)).arrays
     store = files.SiteBlobStore(tmp_path / "model", tmp_path / "update")
     digest = write_arrays(store.model, Layout.of(begun.arrays), flat_blocks(begun.arrays))
-    job = records.Job(
+    job = records.RunFileJob(
         request=request, task={"name": "digits", "network": "mlp"}, training={"epochs": 1, "learning_rate": 0.05}
     )
     content = records.encode_job(job, None, files=True)

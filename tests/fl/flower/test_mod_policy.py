@@ -136,7 +136,7 @@ def test_a_plain_supernode_without_a_policy_file_is_strict(tmp_path):
 def test_the_pipelines_release_reaches_the_runner_and_not_the_centre(tmp_path):
     context, request = context_with(tmp_path, V3), CountClasses().request(round=0, attempt=1, seed=1)
     message = Message(
-        records.encode_job(records.Job(request=request, task={"name": "digits"}, training={}), None), 1, "query"
+        records.encode_job(records.RunFileJob(request=request, task={"name": "digits"}, training={}), None), 1, "query"
     )
     reply = records.decode_reply("a", request, client_app.app(message, context).content)
     release = read_release(context, message.metadata.message_id)

@@ -31,7 +31,7 @@ def arrays() -> dict[str, np.ndarray]:
 
 
 def test_a_job_comes_back_as_it_was_sent() -> None:
-    job = records.Job(request=REQUEST, task={"name": "digits"}, training={"epochs": 2})
+    job = records.RunFileJob(request=REQUEST, task={"name": "digits"}, training={"epochs": 2})
     content = records.encode_job(job, records.pack(arrays()))
     back, model, _ = records.decode_job(content)
     assert back == job

@@ -336,7 +336,7 @@ def test_a_site_refuses_state_with_differential_privacy(tmp_path, caplog, ref):
 
 
 def test_only_a_request_of_a_run_with_state_has_a_reference_and_an_invalid_one_is_an_error():
-    job = records.Job(request=Train().request(round=3, attempt=1, seed=1), task={}, training={})
+    job = records.RunFileJob(request=Train().request(round=3, attempt=1, seed=1), task={}, training={})
     ref = StateRef(run=RUN, round=2, attempt=1)
     content = records.encode_job(job, None, state=ref)
     assert records.read_state_ref(content) == ref

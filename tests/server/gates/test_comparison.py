@@ -195,7 +195,7 @@ def test_categories_do_not_matter_for_a_test_file(federation, monkeypatch):
 
 def test_split_categories_are_hidden_from_released_sites_and_covered_by_the_approval():
     task = TASK | WARDS | {"split_categories": [{"ward": ["surgery"]}]}
-    job = records.Job(request=Request(phase="train", round=1, attempt=1, seed=0), task=task, training={})
+    job = records.RunFileJob(request=Request(phase="train", round=1, attempt=1, seed=0), task=task, training={})
     content = records.encode_job(job, None)
     assert json.loads(content["request"]["job"])["task"] == TASK | WARDS
     assert records.decode_job(content)[0] == job

@@ -29,7 +29,7 @@ from simulations.engine.choose import FILE, choose
 from simulations.engine.config import EngineConfig, Mode
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.vectorised.support import global_hooks
-from simulations.engine.work import Job, Model
+from simulations.engine.work import Model, SimulatedJob
 from tests.support import made_up
 
 TRAINING = TrainingConfig(epochs=2, batch_size=3, weight_decay=1e-4, device="cpu")
@@ -301,7 +301,7 @@ def train(module: Any, config: EngineConfig, *, before_round: Callable[[int], An
             request = dataclasses.replace(
                 jobs[0].request, round=number, seed=number, options=before_round(number) or {}
             )
-            replies = made_up.kept(executor.execute([Job(job.site, request) for job in jobs], model))
+            replies = made_up.kept(executor.execute([SimulatedJob(job.site, request) for job in jobs], model))
             mean_P: F32 = np.mean([made_up.vector(reply) for reply in replies], axis=0)
             model = Model(model.layout, model.vector_P + mean_P)
             metrics += [reply.metrics[name] for reply in replies for name in sorted(reply.metrics)]

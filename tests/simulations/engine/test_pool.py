@@ -18,7 +18,7 @@ from fl.errors import TaskError
 from fl.protocol.port import Reply, Request
 from fl.tasks import Site, TrainingConfig
 from simulations.engine.pool import ATTEMPTS, Pool
-from simulations.engine.work import Executor, Job, Model
+from simulations.engine.work import Executor, Model, SimulatedJob
 from tests.support import made_up
 from tests.support.made_up import MadeUp, alone, kept, vector
 
@@ -144,7 +144,7 @@ def test_evaluation_goes_through_the_workers_too(closing: list[Pool]) -> None:
     task = MadeUp(make=mlp)
     model = made_up.start_of(task)
     request = Request(phase="evaluate", round=1, attempt=1, seed=7)
-    jobs = [Job(Site(f"site-{number}", partition_id=number), request) for number in range(5)]
+    jobs = [SimulatedJob(Site(f"site-{number}", partition_id=number), request) for number in range(5)]
     closing.append(pool := pool_of(task, 2))
     mine, theirs = kept(pool.execute(jobs, model)), kept(alone(task, TRAINING).execute(jobs, model))
     assert [(reply.site, reply.metrics) for reply in mine] == [(reply.site, reply.metrics) for reply in theirs]

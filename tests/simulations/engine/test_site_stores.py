@@ -25,7 +25,7 @@ from fl.worker.state_versions import StateVersions
 from simulations import Scenario, simulate
 from simulations.engine import choose, executors, sequential
 from simulations.engine.site_stores import DIRECTORY, site_store
-from simulations.engine.work import Job
+from simulations.engine.work import SimulatedJob
 from simulations.parity import prove
 from tests.support.made_up import MadeUp
 from tests.support.rounds.killed import Killed, model_after
@@ -162,7 +162,7 @@ def test_a_job_by_value_needs_no_access_to_the_sites_directory(tmp_path, monkeyp
     expected = outcome(tmp_path / "local", run(tmp_path / "local", *parts))
     answer = sequential._answer
 
-    def answer_remotely(worker: Any, job: Job, arrays: Any) -> Any:
+    def answer_remotely(worker: Any, job: SimulatedJob, arrays: Any) -> Any:
         sent = pickle.dumps(job.by_value())
         assert str(tmp_path).encode() not in sent
         return pickle.loads(pickle.dumps(answer(worker, pickle.loads(sent), arrays)))

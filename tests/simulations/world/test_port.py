@@ -11,7 +11,7 @@ import pytest
 from fl.arrays import ArrayFile, Layout, write_arrays
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
-from simulations.engine.work import Job, Model
+from simulations.engine.work import Model, SimulatedJob
 from simulations.world.clock import VirtualTime
 from simulations.world.port import RequestOutcome, SimulatedSites
 
@@ -27,7 +27,7 @@ class Working:
     def __init__(self) -> None:
         self.worked: list[str] = []
 
-    def execute(self, jobs: Sequence[Job], model: Model | None) -> Iterator[Reply]:
+    def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterator[Reply]:
         for job in jobs:
             self.worked.append(job.site.id)
             yield Reply(site=job.site.id, request=job.request, num_examples=1, report={"worked": True})

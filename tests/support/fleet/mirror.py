@@ -51,7 +51,7 @@ TOOLKIT = {
     "nvidia-container-toolkit": "nvidia-container-toolkit-base (= 1.20.2-1), libnvidia-container-tools (= 1.20.2-1)",
 }
 
-Request = collections.namedtuple("Request", ["path", "headers"])
+MirrorRequest = collections.namedtuple("MirrorRequest", ["path", "headers"])
 
 
 def sha256(content):
@@ -261,7 +261,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         target, _, query = self.path.partition("?")
         path = unquote(target[1:])
         host = path.partition("/")[0]
-        mirror.requests.append(Request(path, self.headers))
+        mirror.requests.append(MirrorRequest(path, self.headers))
         authorization = self.headers["Authorization"]
         if self.server.url == mirror.storage_url:
             return self._answer(400) if authorization else self._send_file(path)

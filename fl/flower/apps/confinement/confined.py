@@ -98,7 +98,7 @@ def run_confined(
             output = pipe(parent_ends, child_ends)
             pipes = [(pipe(parent_ends, child_ends), pipe(child_ends, parent_ends)) for _ in range(CHANNELS)]
             channels = [(answers[0], calls[1]) for calls, answers in pipes]
-            request = confined_child.Request(
+            request = confined_child.ChildArguments(
                 bundle=bundle,
                 directory=files / _app_copy.APP,
                 run=grid.run,

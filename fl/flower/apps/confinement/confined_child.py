@@ -35,7 +35,7 @@ _ERROR_NUMBER = "_fedfleet_error_number"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ChildArguments:
     """What the parent passes to ``main``.
 
     Attributes:
@@ -165,7 +165,7 @@ class ProxyGrid(AppGrid):
         return state
 
 
-def main(request: Request) -> NoReturn:
+def main(request: ChildArguments) -> NoReturn:
     """Run the app and report its outcome. Exits normally, so that the app's open files are flushed."""
     for stream in (sys.stdout, sys.stderr):
         assert isinstance(stream, io.TextIOWrapper)

@@ -19,7 +19,7 @@ from fl.tasks import Site, TrainingConfig
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.executor import TOLERANCE
 from simulations.engine.vectorised.program import Kernels, Parameters, program_for
-from simulations.engine.work import Job
+from simulations.engine.work import SimulatedJob
 from tests.support import made_up
 from tests.support.made_up import CPU, Counting, MadeUp, OneIsHuge, alone, distance, kept, same_metrics, vector
 
@@ -205,7 +205,7 @@ def test_evaluation_matches_the_sequential_executor() -> None:
     task = MadeUp(make=mlp)
     model = made_up.start_of(task)
     request = Request(phase="evaluate", round=1, attempt=1, seed=7)
-    jobs = [Job(Site(f"site-{number}", partition_id=number), request) for number in range(3)]
+    jobs = [SimulatedJob(Site(f"site-{number}", partition_id=number), request) for number in range(3)]
     mine = kept(made_up.side_by_side(task, TRAINING).execute(jobs, model))
     assert [dict(reply.metrics) for reply in mine] == [
         dict(reply.metrics) for reply in alone(task, TRAINING).execute(jobs, model)
