@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from edge.home import Home
+from edge.runner._reuse import Reuse
 from edge.runner.config import MESSAGE_LIFE_S
 from edge.runner.notifications import Notifications
-from edge.runner.oversight import Oversight
 from edge.runner.run_step import RunStep
 from edge.spool import datagrams, studies
 from edge.spool.inbox import Inbox
@@ -46,12 +46,23 @@ class _Executor(Protocol):
     def release(self, *, run: str | None = None) -> None: ...
 
 
+class _Permit(Protocol):
+    """The part of ``TaskPermit`` that decides whether a task's process may stay loaded."""
+
+    reuse: Reuse
+
+    @property
+    def reuse_key(self) -> str: ...
+
+    def is_withdrawn(self) -> bool: ...
+
+
 @dataclasses.dataclass(slots=True, kw_only=True)
 class _Run:
     """A run's last task. Times are monotonic."""
 
     run_id: int
-    oversight: Oversight
+    permit: _Permit
     used_at: float
     asked_at: float
     has_copy: bool = False
@@ -63,7 +74,7 @@ class _Postponed:
     """A run for which a pod is pending. Unlike a process, that pod stays while the run is suspended."""
 
     run_id: int
-    oversight: Oversight
+    permit: _Permit
     cancel: Callable[[], None]
     ask_at: float = 0.0
 
@@ -104,7 +115,7 @@ class KeptRuns:
         self._unstored_gpu_s = 0.0
 
     @contextlib.contextmanager
-    def running(self, task: Task, step: RunStep, oversight: Oversight, *, is_project: bool = False) -> Iterator[None]:
+    def running(self, task: Task, step: RunStep, permit: _Permit, *, is_project: bool = False) -> Iterator[None]:
         """Enclose the executor's ``run``."""
         if is_project:
             self._note_copy(task, step.run)
@@ -123,11 +134,11 @@ class KeptRuns:
                 self._unstored_gpu_s += self._executor.gpu_s
             self._count_held_time()
             # A GPU site keeps a CPU pod for the stages of a secure run. A cancelled task's pod may get its GPU later.
-            may_keep = self._uses_pods or oversight.reuse_key or holds_gpu or step.is_secure or is_cancelled
-            if may_keep or is_project or oversight.reuse.obstacle:
+            may_keep = self._uses_pods or permit.reuse_key or holds_gpu or step.is_secure or is_cancelled
+            if may_keep or is_project or permit.reuse.obstacle:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
-                    oversight=oversight,
+                    permit=permit,
                     used_at=now,
                     asked_at=now,
                     has_copy=is_project,
@@ -135,7 +146,7 @@ class KeptRuns:
 
     def _note_copy(self, task: Task, name: str) -> None:
         previous = self._runs.get(name)
-        if previous and previous.has_copy and previous.oversight.is_withdrawn():  # no review has seen the change yet
+        if previous and previous.has_copy and previous.permit.is_withdrawn():  # no review has seen the change yet
             self._release(name, WITHDRAWN)
         dataset = ""
         with contextlib.suppress(FLError):
@@ -156,9 +167,9 @@ class KeptRuns:
                 _working_copies.forget(self._home, name)
                 self._say(f"the working copy of run {name} is deleted: {reason}")
 
-    def note_postponed(self, task: Task, step: RunStep, oversight: Oversight, cancel: Callable[[], None]) -> None:
+    def note_postponed(self, task: Task, step: RunStep, permit: _Permit, cancel: Callable[[], None]) -> None:
         """Have ``cancel`` called when the run of a postponed task ends, or may no longer use the site."""
-        self._postponed[step.run] = _Postponed(run_id=task.run_id, oversight=oversight, cancel=cancel)
+        self._postponed[step.run] = _Postponed(run_id=task.run_id, permit=permit, cancel=cancel)
 
     def gpu_left_s(self, at_admission_s: float | None) -> float | None:
         """Return a task's GPU budget, of which a GPU that was held during its download has used a part."""
@@ -204,7 +215,7 @@ class KeptRuns:
 
     def _review_postponed(self, *, is_closed: bool) -> None:
         for name, run in list(self._postponed.items()):
-            if is_closed or run.run_id in self._notifications.ended_runs or run.oversight.is_withdrawn():
+            if is_closed or run.run_id in self._notifications.ended_runs or run.permit.is_withdrawn():
                 del self._postponed[name]
                 run.cancel()
             elif time.monotonic() >= run.ask_at:
@@ -236,7 +247,7 @@ class KeptRuns:
         if now - run.asked_at >= ASK_EVERY_S:
             run.asked_at = now
             datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
-        if now - run.used_at >= REVIEW_EVERY_S and run.oversight.is_withdrawn():
+        if now - run.used_at >= REVIEW_EVERY_S and run.permit.is_withdrawn():
             return WITHDRAWN
         return ""
 

@@ -37,13 +37,14 @@ from edge.runner._sent_bases import SentBases
 from edge.runner._task_executor import TaskExecutor as TaskExecutor
 from edge.runner.app_state import without_stored_state
 from edge.runner.app_state_store import MIB, Store
+from edge.runner.egress_record import EgressRecord
 from edge.runner.events import TaskEvents
 from edge.runner.inbox_source import POLL_S, InboxSource
 from edge.runner.notifications import Notifications
 from edge.runner.outcome import MessageCancelledError
-from edge.runner.oversight import Oversight
 from edge.runner.record import ClaimedTask, Record
 from edge.runner.site_state import Sweeper
+from edge.runner.task_permit import TaskPermit
 from edge.status import _round_times
 from fl.errors import StorageError
 from fl.flower.wire import messages
@@ -147,7 +148,8 @@ class Runner:
             try:
                 if not claimed.is_logged or not self._answered.exists():
                     clientapp.write_error(self._answered, claimed.task, messages.CRASHED, RESTARTED)
-                    self._log_reply(claimed.task, Oversight(self._home, self._site, claimed.task))
+                    permit = TaskPermit(self._home, self._site, claimed.task)
+                    self._log_reply(claimed.task, permit, EgressRecord(self._home, self._site, permit))
                 self._deliver(claimed.task)
                 self._say(f"run {claimed.task.run_id}: replied for the task that the restart interrupted")
             except (StorageError, ValueError) as err:
@@ -169,13 +171,14 @@ class Runner:
             self._record.write(ClaimedTask(task))
             if not self._events.is_pending(task):
                 self._events.started(task)
-            oversight = Oversight(self._home, self._site, task)
-            summary = self._answerer.answer(task, oversight)
+            permit = TaskPermit(self._home, self._site, task)
+            record = EgressRecord(self._home, self._site, permit)
+            summary = self._answerer.answer(task, permit, record)
             self._inbox.beat()  # the reply to a cancelled message never leaves, so it is not logged
-            self._log_reply(task, oversight)
-            self._answerer.keep_reply(task, oversight)
+            self._log_reply(task, permit, record)
+            self._answerer.store_slow_reply(task, permit, record)
             self._deliver(task)
-            if oversight.is_pending:
+            if record.is_pending:
                 self._events.pending(task)
             else:
                 took_s = time.monotonic() - began
@@ -203,9 +206,9 @@ class Runner:
                 file.unlink(missing_ok=True)
         self._answered.with_name(f"{self._answered.name}.part").unlink(missing_ok=True)  # a killed task leaves it
 
-    def _log_reply(self, task: Task, oversight: Oversight) -> None:
-        oversight.permit_reply(self._answered)
-        oversight.log(self._answered)
+    def _log_reply(self, task: Task, permit: TaskPermit, record: EgressRecord) -> None:
+        permit.store_for_reply(self._answered, is_from_app=record.is_from_app)
+        record.log_reply(self._answered)
         self._record.write(ClaimedTask(task, is_logged=True))
 
     def _deliver(self, task: Task) -> None:

@@ -9,7 +9,7 @@ from edge.admission import Admission
 from edge.datasets import Dataset
 from edge.egress.export import Selection, describe
 from edge.reports import egress_report
-from edge.runner._logged_study import study_id
+from edge.runner.task_permit import admitted_study_id
 from fl.data.access import DataAccess
 from fl.protocol.release import Release
 from tests.support.approvals import a_home, a_request, task_bundle
@@ -21,7 +21,7 @@ def test_without_approvals_a_run_keeps_its_study_when_classes_are_dropped(tmp_pa
     def logged(run, classes):
         task = {"name": "tabular", "target": "ill", "columns": ["age"], "classes": list(classes)}
         admission = Admission(Dataset(name="heart", path=tmp_path), DataAccess())
-        return study_id(a_request(task=task, run=run), admission, "")
+        return admitted_study_id(a_request(task=task, run=run), admission)
 
     first, other = logged("first", "abc"), logged("other", "ab")
     assert logged("first", "ab") == first

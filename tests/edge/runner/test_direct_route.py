@@ -146,8 +146,8 @@ runpy.run_module("edge.runner", run_name="__main__")
 @pytest.mark.parametrize(
     ("step", "outcomes"),
     [
-        (("edge.runner.oversight", "Oversight", "log", "before"), ["error"]),
-        (("edge.runner.oversight", "Oversight", "log", "after"), ["sent", "error"]),
+        (("edge.runner.egress_record", "EgressRecord", "log_reply", "before"), ["error"]),
+        (("edge.runner.egress_record", "EgressRecord", "log_reply", "after"), ["sent", "error"]),
         (("edge.spool.inbox", "Inbox", "store_context", "before"), ["sent"]),
         (("edge.spool.inbox", "Inbox", "answer", "before"), ["sent"]),
         (("edge.spool.inbox", "Inbox", "answer", "after"), ["sent"]),

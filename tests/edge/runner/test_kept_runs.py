@@ -40,8 +40,8 @@ class Runner:
     def train(self, beat=list):
         app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")
         folder = self.site.home.path
-        oversight = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
-        with self.kept.running(SimpleNamespace(run_id=RUN_ID), training(1), oversight):
+        permit = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
+        with self.kept.running(SimpleNamespace(run_id=RUN_ID), training(1), permit):
             self.site.executor.run(app, folder / "received", folder / "answered", beat=beat, step=training(1))
 
     def has_pod_after(self, seconds, *, continues=None):
@@ -106,14 +106,14 @@ def test_a_silent_pod_is_deleted_because_its_gpu_is_no_longer_counted(runner, mo
 @pytest.mark.parametrize("cause", ["ended", "withdrawn"])
 def test_a_pending_pod_outlasts_a_suspension_but_not_the_run_or_its_approval(runner, cause):
     cancelled = []
-    oversight = SimpleNamespace(is_withdrawn=bool)
-    runner.kept.note_postponed(SimpleNamespace(run_id=RUN_ID), training(1), oversight, lambda: cancelled.append(True))
+    permit = SimpleNamespace(is_withdrawn=bool)
+    runner.kept.note_postponed(SimpleNamespace(run_id=RUN_ID), training(1), permit, lambda: cancelled.append(True))
     runner.has_pod_after(86_400, continues=False)
     assert not cancelled
     if cause == "ended":
         runner.ended_runs.add(RUN_ID)
     else:
-        oversight.is_withdrawn = lambda: True
+        permit.is_withdrawn = lambda: True
     runner.has_pod_after(2)
     assert cancelled == [True]
 

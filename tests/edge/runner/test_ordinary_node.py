@@ -80,8 +80,8 @@ def container(tmp_path_factory):
     reuse = """
 from edge.runner.warm import threads
 threads.limit_to_one()
-from edge.runner.oversight import Oversight
-Oversight.reuse_key = "built-in"
+from edge.runner.task_permit import TaskPermit
+TaskPermit.reuse_key = "built-in"
 """
     cgroup = cgroups.MemoryCgroup(1024 * MIB)
     with contextlib.closing(cgroup), sites(tmp_path_factory.mktemp("container")) as make:
