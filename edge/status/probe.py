@@ -35,7 +35,7 @@ def facts(home: Path) -> dict[str, Any]:
     limit = _cgroup.memory_limit()
     return {
         "cores": portable.cpu_count(),
-        "memory_mib": _memory_mib(Path("/proc/meminfo")),
+        "memory_mib": _cgroup.read_counters(_cgroup.MEMINFO).get("MemTotal", 0) // MIB or None,
         "memory_limit_mib": limit.max_bytes // MIB if limit else None,
         "disk_free_mib": shutil.disk_usage(home).free // MIB,
         "kernel": platform.release(),
@@ -93,16 +93,6 @@ def read_gpus(output: str) -> tuple[list[dict[str, Any]], str]:
 
 def _number(text: str) -> int | None:
     return int(text) if text.isdigit() else None  # "[N/A]" on some devices
-
-
-def _memory_mib(path: Path) -> int | None:
-    try:
-        for line in path.read_text().splitlines():
-            if line.startswith("MemTotal:"):
-                return int(line.split()[1]) // 1024
-    except (OSError, ValueError):
-        return None
-    return None
 
 
 def _system() -> str:

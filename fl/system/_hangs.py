@@ -116,13 +116,13 @@ class Answers:
             if silence.counted_s < self._limit_s / 2:  # this saves reading the state of a healthy process
                 silence.counted_s += passed_s
                 continue
-            state = _process_states.state_of(pid)
-            if state is None:
+            status = _process_states.status_of(pid)
+            if status is None:
                 self._loops.pop(pid, None)
                 continue
             silence.counted_s += passed_s * (BUSY_RATE if _process_states.is_busy(pid) else 1.0)
             if silence.counted_s >= self._allowed_s(silence):
-                if not state.is_stopped:  # more time would not help a stopped process
+                if status != "stopped":  # more time would not help a stopped process
                     self._hung_at = [*self._hung_at, time.monotonic()][-MAX_DOUBLINGS:]
                 return silence.passed_s - silence.pause_s
         return None
@@ -207,7 +207,7 @@ class StoppedProcesses:
     def __init__(self, group: int) -> None:
         self._group = group
         self._since_scan_s = 0.0
-        self._stopped_s: dict[tuple[int, int], float] = {}
+        self._stopped_s: dict[tuple[int, float], float] = {}
         """By process and CPU time, because a throttling tool also stops a process, but lets it advance in between."""
 
     def check(self, passed_s: float) -> dict[int, float]:
@@ -218,8 +218,8 @@ class StoppedProcesses:
             return {}
         before = self._stopped_s
         self._stopped_s = {}
-        for pid, state in _process_states.stopped_in(self._group).items():
-            key = pid, state.cpu_ticks
+        for pid, cpu_s in _process_states.stopped_in(self._group).items():
+            key = pid, cpu_s
             self._stopped_s[key] = before[key] + self._since_scan_s if key in before else 0.0
         self._since_scan_s = 0.0
         return {pid: stopped_s for (pid, _), stopped_s in self._stopped_s.items() if stopped_s >= limit_s}

@@ -7,6 +7,8 @@ import os
 import signal
 from pathlib import Path
 
+import psutil
+
 from fl.system.files import Lock
 
 
@@ -24,8 +26,8 @@ def kill_holder(journal: Path) -> bool:
     lock = (journal / "lock").resolve()
     try:
         pid = int(lock.read_text())
-        opened = [entry.readlink() for entry in Path(f"/proc/{pid}/fd").iterdir()]
-    except (OSError, ValueError):
+        opened = [Path(file.path) for file in psutil.Process(pid).open_files()]
+    except (OSError, ValueError, psutil.Error):
         return False
     if pid == os.getpid() or lock not in opened:
         return False

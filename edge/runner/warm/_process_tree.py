@@ -1,4 +1,7 @@
-"""Finds the children of a process in ``/proc``, also on a kernel without ``CONFIG_PROC_CHILDREN``."""
+"""Finds the children of a process in ``/proc``, also on a kernel without ``CONFIG_PROC_CHILDREN``.
+
+psutil would read every process of the machine for each request, which takes milliseconds instead of microseconds.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ _SITE = """
 aiohappyeyeballs aiohttp aiohttp-retry aiosignal alembic annotated-doc annotated-types anyio attrs blake3 certifi cffi
 charset-normalizer click cronsim cryptography durationpy fastapi fedfleet flwr frozenlist greenlet grpcio
 grpcio-health-checking h11 httpcore httptools httpx idna iterators jinja2 joserfc kubernetes mako markdown-it-py
-markupsafe mdurl multidict numpy oauthlib packaging pathspec prometheus-client prompt-toolkit propcache protobuf
+markupsafe mdurl multidict numpy oauthlib packaging pathspec prometheus-client prompt-toolkit propcache protobuf psutil
 pycparser pycryptodome pydantic pydantic-core pygments python-dateutil python-dotenv python-multipart pyyaml requests
 requests-oauthlib rich safetensors shellingham six sniffio sqlalchemy starlette tomli tomli-w typer typing-extensions
 typing-inspection tzdata urllib3 uv uvicorn uvloop watchfiles wcwidth websocket-client websockets yarl
@@ -38,7 +38,7 @@ _TORCH = """
 cloudpickle filelock fsspec joblib mpmath narwhals networkx nvidia-ml-py pillow pyarrow pydicom pyreadstat
 python-calamine scikit-learn scipy setuptools sympy threadpoolctl torch
 """
-_TEXT = "accelerate hf-xet huggingface-hub peft psutil regex tokenizers tqdm transformers"
+_TEXT = "accelerate hf-xet huggingface-hub peft regex tokenizers tqdm transformers"
 
 IMAGES = {
     "site": (_SITE, ""),

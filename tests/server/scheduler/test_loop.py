@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import signal
+import subprocess
+import sys
 
 import pytest
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -270,6 +273,15 @@ def test_a_lock_holder_is_not_killed_unless_it_is_another_process_with_the_lock_
         assert not journal_lock.kill_holder(tmp_path)  # the holder is this process
     (tmp_path / "lock").write_text("1")
     assert not journal_lock.kill_holder(tmp_path)
+
+
+def test_another_process_that_holds_the_lock_is_killed(tmp_path):
+    code = "import pathlib, sys, fl.system.files as files\nwith files.Lock(pathlib.Path(sys.argv[1])): input('held\\n')"
+    argv = [sys.executable, "-c", code, tmp_path / "lock"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline() == b"held\n"
+        assert journal_lock.kill_holder(tmp_path)
+        assert holder.wait() == -signal.SIGKILL
 
 
 def test_a_change_from_the_command_line_is_published_once(play, monkeypatch):
