@@ -15,7 +15,7 @@ from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
 from edge.runner._sent_bases import SentBases
 from edge.runner._small_changes import ChangeCheck
-from edge.runner._task_executor import TaskExecutor
+from edge.runner._task_executor import Execution, TaskExecutor
 from edge.runner._task_timer import TaskTimer
 from edge.runner._unpacked_apps import UnpackedApps
 from edge.runner._withdrawal import Watch, WithdrawnError
@@ -223,9 +223,8 @@ class Answerer:
         """Return the stored reply to the same request, if there is one."""
 
         def data_version() -> str | None:
-            if ask_pod := getattr(self._executor, "data_version", None):
-                return ask_pod(admitted.app, self._received, beat=watch.beat, dataset_path=admitted.permit.mount)  # type: ignore[no-any-return]
-            return admitted.storage.data_version()
+            mount = admitted.permit.mount
+            return self._executor.data_version(admitted.app, self._received, beat=watch.beat, dataset_path=mount)
 
         if self._reply_store is None:
             return admitted.app_reply
@@ -288,7 +287,7 @@ class Answerer:
             if admitted.update_store and state:
                 state = stack.enter_context(admitted.update_store.offered(state, on_kept=permit.try_store_in))
             state = stack.enter_context(changes.offered(state))
-            outcome = self._executor.run(
+            execution = Execution(
                 admitted.app,
                 self._received,
                 self._answered,
@@ -302,6 +301,7 @@ class Answerer:
                 grant=admitted.grant,
                 on_progress=self._heartbeat.note_progress,
             )
+            outcome = self._executor.run(execution)
 
         if self._reply_store:
             self._reply_store.data_version = data_version if self._site.pods is None else outcome.data_version

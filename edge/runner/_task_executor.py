@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -14,11 +15,42 @@ from edge.runner.task_state import TaskState
 from fl.protocol.requirements import Report
 
 
-class TaskExecutor(Protocol):
-    """Runs the app for a task: in a forked process (``warm.executor``) or a pod (``pods.executor``).
+def ignore_progress(fraction: float | None) -> None:
+    """The default ``on_progress``."""
 
-    The pod executor also has ``data_version``, because its runner cannot see the dataset's files.
-    """
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Execution:
+    """One message for an executor to run an app on."""
+
+    app: App
+    received: Path
+    """The input file, with the message."""
+    answered: Path
+    """The output file, for the reply."""
+    _: dataclasses.KW_ONLY
+    beat: Callable[[], None]
+    """Called periodically. An exception from it cancels the task and propagates."""
+    gpu_left_s: float | None = None
+    """How long the task may hold a GPU."""
+    dataset_path: Path | None = None
+    """The only data that a task pod mounts; ``None`` mounts all volumes."""
+    reuse_key: str = ""
+    """Tasks with the same non-empty key may run in one process, which stays loaded until ``release``."""
+    keep_loaded: bool = False
+    """Whether the run has asked for that, so that the default bound on the process's memory does not apply."""
+    state: TaskState | None = None
+    """The site state that the task may use."""
+    step: RunStep | None = None
+    """The task's place in its run, which decides how its pod is sized. All tasks without one count as one run."""
+    grant: Grant | None = None
+    """The rights of its custom code; ``None`` for a built-in task."""
+    on_progress: Callable[[float | None], None] = ignore_progress
+    """Called about once a second while the app's code runs, with its latest fraction done, if any."""
+
+
+class TaskExecutor(Protocol):
+    """Runs the app for a task: in a forked process (``warm.executor``) or a pod (``pods.executor``)."""
 
     gpu_s: float
     """How long the last ``run`` held a GPU, also if it was cancelled."""
@@ -30,35 +62,18 @@ class TaskExecutor(Protocol):
     def prepare(self) -> None:
         """Prepare for tasks. Called once, before the first poll."""
 
-    def run(
-        self,
-        app: App,
-        received: Path,
-        answered: Path,
-        *,
-        beat: Callable[[], None],
-        gpu_left_s: float | None = None,
-        dataset_path: Path | None = None,
-        reuse_key: str = "",
-        keep_loaded: bool = False,
-        state: TaskState | None = None,
-        step: RunStep | None = None,
-        grant: Grant | None = None,
-        on_progress: Callable[[float | None], None] = ...,
-    ) -> TaskOutcome:
-        """Run the app on one message. An exception from ``beat`` cancels the task and propagates.
-
-        A task pod mounts only ``dataset_path``, or all volumes if it is ``None``. Tasks with the same non-empty
-        ``reuse_key`` may run in one process, which stays until ``release``: within a memory bound, or without one if
-        the run has asked for ``keep_loaded``. Changes to ``state`` are on disk when this method returns.
-        Task pods are measured and sized for the run of ``step``. While the app's code runs, ``on_progress`` is called
-        about once a second, with the fraction that the task reports as done. Custom code has a ``grant``.
-        """
+    def run(self, execution: Execution) -> TaskOutcome:
+        """Run the app on one message. Changes to the site state are on disk when this method returns."""
 
     def check_requirements(
         self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
     ) -> Report:
         """Compare the app's declared requirements with the environment of its tasks, without running the app."""
+
+    def data_version(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> str | None:
+        """Return ``clientapp.data_version`` as the task would see it, without running the app."""
 
     def settle(self) -> None:
         """Clean up after a task, once its reply has been delivered."""

@@ -44,6 +44,7 @@ from fl.protocol.requirements import REPORT_KEY, Report
 from fl.system._bundle_source import write_manifest
 from fl.system._file_errors import writing
 from fl.tasks.runtime import _work_directory
+from fl.tasks.runtime._file_changes import metadata_digest
 
 OBJECT = "object/"
 SECAGG_KEY = "secagg-dir"
@@ -248,6 +249,23 @@ def write_input(writer: task_file.Writer, task: Task, context: bytes, folder: st
     writer.add("context", context)
     if folder:
         writer.add("folder", folder.encode())
+
+
+def read_node_config(received: Path) -> Mapping[str, object]:
+    """Return the node config in a finished input file."""
+    context = next(content for name, content in task_file.read(received) if name == "context")
+    return messages.context_from_bytes(context).node_config
+
+
+def data_directory(received: Path) -> Path | None:
+    """Return the path of the dataset that a finished input file names."""
+    directory = read_node_config(received).get("data-dir")
+    return Path(str(directory)) if directory else None
+
+
+def data_version(directory: Path | None) -> str | None:
+    """Return a digest of the metadata of a dataset's files; ``None`` if a change could be missed."""
+    return metadata_digest(directory) if directory else ""
 
 
 def load(reference: str, directory: Path) -> ClientApp:

@@ -11,7 +11,7 @@ from pathlib import Path
 from edge.approvals import _base
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import site_state
+from edge.runner import clientapp, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
 from edge.runner._work_directory import WorkDirectory
@@ -27,7 +27,6 @@ from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
 from fl.protocol._sent_base import needs_base
 from fl.protocol.operations import privacy_terms
-from fl.tasks.runtime._file_changes import metadata_digest
 from fl.tasks.weights._sent_base.description import Description
 
 
@@ -117,7 +116,7 @@ class TaskStorage:
         """Return a digest of the metadata of the dataset's files; ``None`` if a change could be missed."""
         if self._site.pods is not None:  # only the pod sees them
             return None
-        return metadata_digest(self._data_dir) if self._data_dir else ""
+        return clientapp.data_version(self._data_dir)
 
     def _key_of(self, work: tuple[str, ...]) -> str:
         """Return a digest of some work, and of all else that its task would be given."""

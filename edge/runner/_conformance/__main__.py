@@ -19,6 +19,7 @@ from edge.home import Home
 from edge.runner import clientapp
 from edge.runner._conformance import task
 from edge.runner._conformance.checks import Conformance, NoReplyError
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.grant import Grant
 from edge.runner.outcome import TaskOutcome
@@ -71,10 +72,9 @@ class ProcessTarget:
         place = Place(home=self._home.path, name="conformance")
         executor = Executor(self._zygotes, self._base, Limits.of(self._site), thread_count, place=place)
         readable = (*map(str, filter(None, [question.path])), *map(str, self._site.code_paths))
+        grant = Grant(is_confined=self.is_confined, readable=readable)
         try:
-            return executor.run(
-                app, received, answered, beat=give_way, grant=Grant(is_confined=self.is_confined, readable=readable)
-            )
+            return executor.run(Execution(app, received, answered, beat=give_way, grant=grant))
         finally:
             executor.release()
 

@@ -21,6 +21,7 @@ from edge.home import PRIVATE_LOG, Home
 from edge.runner._conformance import gpu_scheduling, task
 from edge.runner._conformance.checks import Conformance, NoReplyError
 from edge.runner._requirements_review import stored_app
+from edge.runner._task_executor import Execution
 from edge.runner.clientapp import App
 from edge.runner.outcome import TaskOutcome
 from edge.runner.pods import datasets, spec
@@ -116,7 +117,7 @@ class PodTarget:
         content, digest = task.bundle()
         app = App(digest, received.parent, task.REFERENCE, content)
         try:
-            return self._executor.run(app, received, answered, beat=give_way, dataset_path=question.mount)
+            return self._executor.run(Execution(app, received, answered, beat=give_way, dataset_path=question.mount))
         finally:
             self._executor.settle()
             if self._is_isolated is not False:  # one open pod counts, because nodes can differ

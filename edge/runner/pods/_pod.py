@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.runner._task_executor import ignore_progress
 from edge.runner.clientapp import App
 from edge.runner.grant import Grant
 from edge.runner.pods import _timing
@@ -16,7 +17,6 @@ from edge.runner.pods.endpoint import PodSession
 from edge.runner.pods.sizing import Requests
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
-from edge.runner.warm import _progress
 from fl.data.access import DataAccess
 from fl.errors import RefusedError
 from fl.protocol import _room
@@ -87,7 +87,7 @@ class Workload:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PodTask:
-    """One task, with the arguments of ``PodExecutor.run``."""
+    """An ``Execution`` in a pod, or a check that does not run the app."""
 
     workload: Workload
     received: Path
@@ -106,7 +106,7 @@ class PodTask:
     state: TaskState | None = None
     step: RunStep | None = None
     grant: Grant | None = None
-    on_progress: Callable[[float | None], None] = _progress.ignore
+    on_progress: Callable[[float | None], None] = ignore_progress
 
     @property
     def run(self) -> str:

@@ -25,11 +25,12 @@ from edge.runner.warm import threads
 given = threads.limit_to_one()
 
 from edge.runner import clientapp, secagg_files  # noqa: E402
+from edge.runner._task_executor import Execution  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.grant import Grant  # noqa: E402
 from edge.runner.outcome import TaskOutcome  # noqa: E402
-from edge.runner.pods import _base_files, _work_files, datasets, mount_check, state_files  # noqa: E402
+from edge.runner.pods import _base_files, _work_files, mount_check, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -45,7 +46,6 @@ from fl.errors import ConfigError, RefusedError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 from fl.system import _nvml_check  # noqa: E402
-from fl.tasks.runtime._file_changes import metadata_digest  # noqa: E402
 from fl.tasks.weights._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_space import SCRATCH_TOO_SMALL  # noqa: E402
 
@@ -143,10 +143,11 @@ class Agent:
                 self._runner.fetch(number, "bundle", bundle)
             for name, path in (("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
-            if problem := mount_check.check(order.get(mount_check.NAME), _data_directory(message_file)):
+            data_directory = clientapp.data_directory(message_file)
+            if problem := mount_check.check(order.get(mount_check.NAME), data_directory):
                 self._runner.post_status(number, "outcome", mount_check.report(problem))
                 return
-            data_version = _data_version(message_file) if order.get("data_version") else None
+            data_version = clientapp.data_version(data_directory) if order.get("data_version") else None
             self._receive_work_files(order, message_file, executor)
             before = secagg_files.unpack(secagg_input, secagg)
             if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
@@ -168,7 +169,7 @@ class Agent:
                         reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
                     outcome = TaskOutcome("", "", 0.0, 0, used_gpu=False)
                 else:
-                    outcome = executor.run(
+                    execution = Execution(
                         app,
                         message_file,
                         reply_file,
@@ -180,9 +181,8 @@ class Agent:
                         step=_step_of(order),
                         grant=Grant(**order["grant"]) if order.get("grant") else None,
                         on_progress=self._note_progress,
-                        limits=Limits(**order["limits"]),
-                        may_keep_gpu=True,
                     )
+                    outcome = executor.run(execution, limits=Limits(**order["limits"]), may_keep_gpu=True)
             usage = self._meter.report()
             work_version = ""
             if not outcome.failure:
@@ -239,7 +239,7 @@ class Agent:
             entry,
             step.run if step else "",
             message_file,
-            _data_directory(message_file) if entry else None,
+            clientapp.data_directory(message_file) if entry else None,
             fetch=functools.partial(self._runner.fetch, int(order["number"])),
             release=lambda run: executor.release(run=run),
         )
@@ -260,16 +260,6 @@ class Agent:
             body = self._progress | {"output": self._log.take_output(), "sequence": next(self._sequence)}
             self._runner.post_status(number, "alive", body)
             self._beat_at = time.monotonic() + HEARTBEAT_S
-
-
-def _data_directory(message_file: Path) -> Path | None:
-    directory = datasets._node_config(message_file).get("data-dir")
-    return Path(str(directory)) if directory else None
-
-
-def _data_version(message_file: Path) -> str | None:
-    directory = _data_directory(message_file)
-    return metadata_digest(directory) if directory else ""
 
 
 def _step_of(order: dict[str, Any]) -> RunStep | None:

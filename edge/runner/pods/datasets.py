@@ -11,10 +11,9 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
+from edge.runner import clientapp
 from fl.data.access import DataAccess
 from fl.errors import RefusedError
-from fl.flower.wire import messages
-from fl.link import task_file
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -67,10 +66,5 @@ def _mounts_of(mounts: Mapping[str, str], path: PurePosixPath) -> list[Mount]:
 
 def access_of(message_file: Path) -> DataAccess:
     """Return the owner's restrictions from the node config in a task's input file."""
-    encoded = _node_config(message_file).get("data-access")
+    encoded = clientapp.read_node_config(message_file).get("data-access")
     return DataAccess.decode(str(encoded)) if encoded else DataAccess()
-
-
-def _node_config(message_file: Path) -> Mapping[str, object]:
-    context = next(content for name, content in task_file.read(message_file) if name == "context")
-    return messages.context_from_bytes(context).node_config

@@ -20,9 +20,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge.home import Home
+from edge.runner._task_executor import Execution
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
-from edge.runner.grant import Grant
 from edge.runner.outcome import MessageCancelledError, TaskOutcome
 from edge.runner.pods import _jobs, _network_probe, _timing, datasets, mount_check, spec
 from edge.runner.pods._launcher import Launcher, find_owner
@@ -49,9 +49,6 @@ from edge.runner.pods.endpoint import Endpoint, PodJob
 from edge.runner.pods.failures import PodProblem
 from edge.runner.pods.image_refusals import ImageRefusals
 from edge.runner.pods.sizing import Sizer
-from edge.runner.run_step import RunStep
-from edge.runner.task_state import TaskState
-from edge.runner.warm import _progress
 from edge.spool import datagrams
 from fl import disclosure
 from fl.errors import FLError, RefusedError
@@ -258,52 +255,27 @@ class PodExecutor:
         finally:
             task.answered.unlink(missing_ok=True)
 
-    def run(
-        self,
-        app: App,
-        received: Path,
-        answered: Path,
-        *,
-        beat: Callable[[], None],
-        gpu_left_s: float | None = None,
-        dataset_path: Path | None = None,
-        reuse_key: str = "",
-        keep_loaded: bool = False,
-        state: TaskState | None = None,
-        step: RunStep | None = None,
-        grant: Grant | None = None,
-        on_progress: Callable[[float | None], None] = _progress.ignore,
-    ) -> TaskOutcome:
+    def run(self, execution: Execution) -> TaskOutcome:
         """Execute a task in a pod, and return when the reply is ready or the task has failed.
 
-        Args:
-            app: The app.
-            received: Input file with the message.
-            answered: Output file for the reply.
-            beat: Called periodically; an exception from it cancels the task and propagates.
-            gpu_left_s: How long the task may hold a GPU.
-            dataset_path: The only data that the pod mounts; ``None`` mounts all volumes.
-            reuse_key: If not empty, a warm pod keeps the task's process for the run's other tasks with this key.
-            keep_loaded: Whether the run has asked for that, so that the default memory bound does not apply.
-            state: The site state that the task may use.
-            step: The task's place in its run, which decides whether its pod has a GPU, and how it is sized.
-            grant: The rights of its custom code. The pod confines only a script further.
-            on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
+        The pod is the sandbox of custom code, so the ``grant`` only confines a script further.
         """
         self.gpu_s = 0.0
+        state = execution.state
+        step = execution.step
         task = PodTask(
-            workload=Workload(app, dataset_path),
-            received=received,
-            answered=answered,
-            beat=beat,
+            workload=Workload(execution.app, execution.dataset_path),
+            received=execution.received,
+            answered=execution.answered,
+            beat=execution.beat,
             began=time.monotonic(),
-            gpu_left_s=gpu_left_s,
-            reuse_key=reuse_key,
-            keep_loaded=keep_loaded,
+            gpu_left_s=execution.gpu_left_s,
+            reuse_key=execution.reuse_key,
+            keep_loaded=execution.keep_loaded,
             state=state if state and state.prefixes else None,
             step=step,
-            grant=grant,
-            on_progress=on_progress,
+            grant=execution.grant,
+            on_progress=execution.on_progress,
             asks_data_version=bool(step and step.round is not None and not (step.is_secure or step.is_cpu_only)),
         )
         return self._execute(task)

@@ -14,10 +14,6 @@ from pathlib import Path
 EVERY_S = 1.0
 
 
-def ignore(fraction: float | None) -> None:
-    """The executors' default ``on_progress``."""
-
-
 def write(path: Path, percent: int) -> None:
     """Store a task's progress. A full disk must not fail the task."""
     with contextlib.suppress(OSError):

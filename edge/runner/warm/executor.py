@@ -21,13 +21,14 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from edge.home import Home
+from edge.runner import clientapp
 from edge.runner._app_directory import describe_write_error
+from edge.runner._task_executor import Execution
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.grant import Grant
 from edge.runner.outcome import MessageCancelledError, TaskOutcome
 from edge.runner.run_step import RunStep
-from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
 from edge.runner.warm._kept import Process, Waiting
 from edge.runner.warm._working_copies import WorkingCopies, is_scratch
@@ -166,43 +167,19 @@ class Executor:
         """Compare the app's requirements with this process's environment, which tasks inherit."""
         return self._supply.check(app, beat)
 
-    def run(
-        self,
-        app: App,
-        received: Path,
-        answered: Path,
-        *,
-        beat: Callable[[], None],
-        gpu_left_s: float | None = None,
-        dataset_path: Path | None = None,
-        reuse_key: str = "",
-        keep_loaded: bool = False,
-        state: TaskState | None = None,
-        step: RunStep | None = None,
-        grant: Grant | None = None,
-        on_progress: Callable[[float | None], None] = _progress.ignore,
-        limits: Limits | None = None,
-        threads: int | None = None,
-        may_keep_gpu: bool = False,
-    ) -> TaskOutcome:
+    def data_version(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> str | None:
+        """Return the version of the dataset's files, which tasks see as this process does."""
+        return clientapp.data_version(clientapp.data_directory(received))
+
+    def run(self, execution: Execution, *, limits: Limits | None = None, may_keep_gpu: bool = False) -> TaskOutcome:
         """Execute a task, and return when the reply is ready or the task has failed.
 
         Args:
-            app: The app.
-            received: Input file with the message.
-            answered: Output file for the reply.
-            beat: Called periodically; an exception from it cancels the task and propagates.
-            gpu_left_s: How long the task may hold a GPU.
-            dataset_path: Unused, because a process has the runner's file system. Only a task's process reads data,
-                so a zygote never holds a dataset's rows.
-            reuse_key: If not empty, the task may share its process with other tasks that have this key.
-            keep_loaded: Whether the run has asked for that, so that the default memory bound does not apply.
-            state: The site state that the task may use.
-            step: The task's place in its run. Each run has at most one kept process; without it, all are one run.
-            grant: The rights of its custom code; ``None`` for a built-in task.
-            on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
+            execution: The task. Its ``dataset_path`` is unused, because a process has the runner's file system. Only
+                a task's process reads data, so a zygote never holds a dataset's rows.
             limits: Replaces the executor's limits for this task.
-            threads: Replaces the executor's number of threads for this task.
             may_keep_gpu: Whether the process may stay with a GPU for any time, as in a pod, which holds it anyway.
 
         Raises:
@@ -211,23 +188,33 @@ class Executor:
         """
         self.gpu_s = 0.0
         limits = limits or self._limits
-        threads = threads or self._threads
-        step = step or RunStep(run="")
-        packages = str(self._supply.directory(app, beat) or "")
-        if reuse_key:  # without time_s, which in a pod is the time that each task has left
-            reuse_key = f"{reuse_key} {app.digest} {packages} {limits.memory_mib} {limits.cpu_s} {threads}"
+        step = execution.step or RunStep(run="")
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
+        packages = str(self._supply.directory(execution.app, execution.beat) or "")
+        reuse_key = self._process_key(execution, packages, limits)
         self._make_room(step, reuse_key)
+
         try:
-            app = self._copies.for_run(app, step.run, in_use=self._apps_in_use(), is_custom=bool(grant and self._place))
-            sandbox, script_access = self._confinement(app, grant, received, packages)
+            is_custom = bool(execution.grant and self._place)
+            app = self._copies.for_run(execution.app, step.run, in_use=self._apps_in_use(), is_custom=is_custom)
+            sandbox, script_access = self._confinement(app, execution.grant, execution.received, packages)
         except OSError as err:
             return TaskOutcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
         except _NoReplyError as err:
             return TaskOutcome(str(err), "", 0.0, 0, used_gpu=False)
         self._zygotes.use_packages(app, packages)
+
         began = time.monotonic()
-        watch = Watch(limits, gpu_left_s, others=self._waiting)
+        watch = Watch(limits, execution.gpu_left_s, others=self._waiting)
+        order = self._order_for(execution, app, packages, limits, script_access, may_keep_gpu=gpu_idle_s > 0)
+        files: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if sandbox and self._place:  # confined code cannot reach the state directory, so it gets copies
+            secagg = Home(self._place.home).secagg
+            exchange = Exchange(sandbox, execution.received, execution.answered, execution.state, secagg)
+            order |= exchange.order
+            files = exchange.offered()
+        progress_file = Path(order["progress"])
+        report_progress = _progress.throttled(lambda: execution.on_progress(_progress.read(progress_file)))
 
         def check_limits(pid: int) -> None:
             if exceeded := watch.check_limits(pid, time.monotonic() - began):
@@ -235,54 +222,19 @@ class Executor:
             if sandbox and (exceeded := sandbox.exceeded_limit()):
                 raise _TooLargeError(exceeded)
 
-        order: dict[str, Any] = {
-            "do": "task",
-            "directory": str(app.directory),
-            "is_scratch": is_scratch(app),
-            "reference": app.reference,
-            "received": str(received),
-            "answered": str(answered),
-            "packages": packages,
-            "folders": str(self._folders.resolve()) if self._folders else "",
-            "state": str(state.store.path) if state else "",
-            "secagg": "",
-            "progress": str(answered.with_suffix(".progress").absolute()),
-            "script_access": script_access,
-            "limits": dataclasses.asdict(limits),
-            "threads": threads,
-            "cpus": None if threads == self._cores else threads,
-            "seeds": self._seeds.get(app.digest),
-            "keep_loaded": keep_loaded,
-            "may_keep_gpu": gpu_idle_s > 0,
-        }
-        files: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
-        if sandbox and self._place:
-            exchange = Exchange(sandbox, received, answered, state, Home(self._place.home).secagg)
-            order |= exchange.order
-            files = exchange.offered()
-        progress_file = Path(order["progress"])
-        report_progress = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
-
         def tick(pid: int) -> None:
             check_limits(pid)  # first, so that the memory guard has the process while a heartbeat is slow
-            beat()
+            execution.beat()
             report_progress()
 
         try:
             with files, MemoryGuard(watch.kill_for_memory):
-                start = functools.partial(self._start, app, order, reuse_key, beat, check_limits)
-                process, report = self._run(self._waiting.take(step.run), start, order, watch, tick)
+                fork = functools.partial(self._start, app, order, reuse_key, execution.beat, check_limits)
+                process, report = self._await_report(self._waiting.take(step.run), fork, order, watch, tick)
                 process.gpu_idle_s = gpu_idle_s
-                self._accept(step.run, process, report, watch.used_mib)
+                self._apply_report(step.run, process, report, watch.used_mib)
         except (_NoReplyError, TamperingError) as err:
-            if isinstance(err, _TooLargeError | TamperingError):
-                self._copies.release(step.run)
-            is_out_of_memory = bool(watch.memory_failure)
-            if is_out_of_memory:
-                self._zygotes.clear()
-            failure = watch.memory_failure or str(err)
-            passed_s = time.monotonic() - began
-            return TaskOutcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
+            return self._failed(err, step.run, watch, began)
         finally:
             with contextlib.suppress(OSError):
                 progress_file.unlink()
@@ -297,6 +249,57 @@ class Executor:
             not_kept=str(report["not_kept"]),
             needs_idle_s=bool(report["gpu"]) and not gpu_idle_s,
         )
+
+    def _process_key(self, execution: Execution, packages: str, limits: Limits) -> str:
+        """Extend a ``reuse_key`` by what is fixed when a process starts."""
+        if not execution.reuse_key:
+            return ""
+        # Without time_s, which in a pod is the time that each task has left.
+        resources = f"{limits.memory_mib} {limits.cpu_s} {self._threads}"
+        return f"{execution.reuse_key} {execution.app.digest} {packages} {resources}"
+
+    def _order_for(
+        self,
+        execution: Execution,
+        app: App,
+        packages: str,
+        limits: Limits,
+        script_access: ScriptAccess | None,
+        *,
+        may_keep_gpu: bool,
+    ) -> dict[str, Any]:
+        """Return the message that has a process answer. ``app`` is the run's working copy."""
+        return {
+            "do": "task",
+            "directory": str(app.directory),
+            "is_scratch": is_scratch(app),
+            "reference": app.reference,
+            "received": str(execution.received),
+            "answered": str(execution.answered),
+            "packages": packages,
+            "folders": str(self._folders.resolve()) if self._folders else "",
+            "state": str(execution.state.store.path) if execution.state else "",
+            "secagg": "",
+            "progress": str(execution.answered.with_suffix(".progress").absolute()),
+            "script_access": script_access,
+            "limits": dataclasses.asdict(limits),
+            "threads": self._threads,
+            "cpus": None if self._threads == self._cores else self._threads,
+            "seeds": self._seeds.get(app.digest),
+            "keep_loaded": execution.keep_loaded,
+            "may_keep_gpu": may_keep_gpu,
+        }
+
+    def _failed(self, err: Exception, run: str, watch: Watch, began: float) -> TaskOutcome:
+        """Discard what a task without a reply may have spoilt, and return its outcome."""
+        if isinstance(err, _TooLargeError | TamperingError):
+            self._copies.release(run)
+        is_out_of_memory = bool(watch.memory_failure)
+        if is_out_of_memory:
+            self._zygotes.clear()
+        failure = watch.memory_failure or str(err)
+        passed_s = time.monotonic() - began
+        return TaskOutcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
 
     def _confinement(
         self, app: App, grant: Grant | None, received: Path, packages: str
@@ -355,7 +358,7 @@ class Executor:
                 self._say(f"the kept process of run {run} has ended: {process.killed_because or 'it was killed'}")
                 self._end_kept(run)
 
-    def _accept(self, run: str, process: Process, report: dict[str, Any], used_mib: int) -> None:
+    def _apply_report(self, run: str, process: Process, report: dict[str, Any], used_mib: int) -> None:
         """Apply the report of a process that has replied."""
         digest = process.app.digest
         process.modules += report["modules"]
@@ -370,7 +373,7 @@ class Executor:
             self._offending_apps.add(digest)
             self._say(f"app {digest[:8]}: {report['offence']}")
 
-    def _run(
+    def _await_report(
         self,
         kept: Process | None,
         start: Callable[[], Process],
@@ -400,7 +403,7 @@ class Executor:
             _end(process, 0.0)
             raise
         _end(process, 0.0)  # it died before it read the order, so the app has not seen the message
-        return self._run(None, start, order, watch, tick)
+        return self._await_report(None, start, order, watch, tick)
 
     def _describe_exit(self, process: Process, watch: Watch, tick: Callable[[int], None]) -> str:
         try:

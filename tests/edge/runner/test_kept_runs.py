@@ -7,6 +7,7 @@ import pytest
 
 from edge.runner import _kept_runs
 from edge.runner._reuse import Reuse
+from edge.runner._task_executor import Execution
 from edge.runner.config import MESSAGE_LIFE_S
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.pods import _timing
@@ -42,7 +43,9 @@ class Runner:
         folder = self.site.home.path
         permit = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
         with self.kept.running(SimpleNamespace(run_id=RUN_ID), training(1), permit):
-            self.site.executor.run(app, folder / "received", folder / "answered", beat=beat, step=training(1))
+            self.site.executor.run(
+                Execution(app, folder / "received", folder / "answered", beat=beat, step=training(1))
+            )
 
     def has_pod_after(self, seconds, *, continues=None):
         self.now_s += seconds

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from edge.runner import clientapp
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.pods._heartbeats import Heartbeats
 from edge.runner.pods.config import PodConfig
@@ -73,7 +74,9 @@ def test_a_pod_reports_progress_and_output_while_it_runs_and_survives_a_refused_
             gate.touch()
 
     try:
-        outcome = executor.run(app, tmp_path / "received", tmp_path / "answered", beat=list, on_progress=on_progress)
+        outcome = executor.run(
+            Execution(app, tmp_path / "received", tmp_path / "answered", beat=list, on_progress=on_progress)
+        )
     finally:
         executor.close()
     assert (outcome.failure, outcome.raised) == ("", "")

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from edge.runner import clientapp, secagg_files
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.pods import spec
@@ -185,7 +186,7 @@ def run(cluster, tables, tmp_path):
         node_config = {"data-dir": path or "", "task-rename": "mapping", "data-access": access.encode()}
         write_message(received, app.digest, node_config)
         move_objects_to_object_file(received)
-        outcome = executor.run(app, received, answered, beat=beat, dataset_path=path and Path(path))
+        outcome = executor.run(Execution(app, received, answered, beat=beat, dataset_path=path and Path(path)))
         executor.settle()
         if outcome.failure:
             return outcome, None

@@ -6,6 +6,7 @@ import pytest
 
 from edge.home import Home
 from edge.runner import clientapp
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.executor import PodExecutor
@@ -110,7 +111,7 @@ def test_the_pod_that_checked_an_app_has_its_image_and_wheels_and_runs_its_first
     report = executor.check_requirements(app, received, **options)
     assert report == Report((Unmet(1, "missing", "the wheelhouse has no compatible wheel of absent"),))
     executor.settle()
-    outcome = executor.run(app, received, tmp_path / "answered.parcel", **options)
+    outcome = executor.run(Execution(app, received, tmp_path / "answered.parcel", **options))
     assert (outcome.failure, outcome.raised) == ("", "")
     context = messages.context_from_bytes(clientapp.read_reply(tmp_path / "answered.parcel").context)
     assert context.state["seen"]["version"] == "1.0"

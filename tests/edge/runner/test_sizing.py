@@ -12,6 +12,7 @@ from flwr.app import ConfigRecord, RecordDict
 from edge.home import Home
 from edge.link import show
 from edge.request import SiteRequest
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.pods import _timing, executor
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError
@@ -239,7 +240,9 @@ class Site:
 
     def attempt(self, step, app="a", **options):
         app, folder = SimpleNamespace(task="", project=None, digest=app * 64, bundle=b""), self.home.path
-        outcome = self.executor.run(app, folder / "received", folder / "answered", beat=list, step=step, **options)
+        outcome = self.executor.run(
+            Execution(app, folder / "received", folder / "answered", beat=list, step=step, **options)
+        )
         self.executor.settle()
         if (pod := self.executor._pool.replacement) and self.cluster.statuses[pod.name].get("phase"):
             wait_until(lambda: pod.session.last_request_at, 60, "the replacement did not start")

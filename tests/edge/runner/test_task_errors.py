@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from edge.runner import clientapp
+from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.executor import PodExecutor
@@ -116,7 +117,7 @@ def test_a_pod_reports_the_same_lines(cluster, tmp_path):  # noqa: F811
     def reason_in_pod(task, ranks=1):
         node = {"site": "berlin", "fedfleet-ranks": ranks, "data-access": DataAccess(permits_unmasked=True).encode()}
         write_message(tmp_path / "received", app.digest, node, content_of(task))
-        executor.run(app, tmp_path / "received", tmp_path / "answered", beat=list)
+        executor.run(Execution(app, tmp_path / "received", tmp_path / "answered", beat=list))
         return without_code(clientapp.failure_of(tmp_path / "answered", reads_content=True))
 
     try:

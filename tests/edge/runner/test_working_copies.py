@@ -6,6 +6,7 @@ import pytest
 
 from edge.approvals import store
 from edge.home import Home
+from edge.runner._task_executor import Execution
 from edge.runner.run_step import RunStep
 from edge.spool.datagrams import send
 from fl import cli
@@ -122,7 +123,9 @@ def test_a_task_pod_deletes_the_copy_of_a_run_that_kept_no_process(pods, cluster
     executor, app, received = pods(BUNDLE)
     write_message(received, app.digest, content=records.encode_job(JOB, None))
     for run, delete in (("a", executor.release), ("b", executor.delete_working_copy)):
-        executor.run(app.for_job(JOB), received, tmp_path / "answered", beat=lambda: None, step=RunStep(run=run))
+        executor.run(
+            Execution(app.for_job(JOB), received, tmp_path / "answered", beat=lambda: None, step=RunStep(run=run))
+        )
         executor.settle()
         (table,) = cluster.folder.rglob("table.csv")
         delete(run=run)
