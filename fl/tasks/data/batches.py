@@ -175,6 +175,19 @@ def slice_batch(batch: Any, start: int, stop: int) -> Any:
     return map_tensors(batch, lambda leaf: None if leaf is None else leaf[start:stop])
 
 
+def select(batch: Any, rows: list[int]) -> Any:
+    """Return a new batch with some of a batch's examples, which may be repeated."""
+    if isinstance(batch, _Collated):
+        return _collate([batch.examples[row] for row in rows], batch.collate)
+
+    def select_rows(leaf: Any) -> Any:
+        if isinstance(leaf, list | tuple):  # of strings
+            return type(leaf)(leaf[row] for row in rows)
+        return None if leaf is None else leaf[rows]
+
+    return map_tensors(batch, select_rows)
+
+
 def to(batch: Any, device: torch.device) -> Any:
     """Move a batch to a device. A copy from pinned memory to a CUDA device does not block the host."""
 

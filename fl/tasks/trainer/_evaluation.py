@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import functools
-import inspect
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -105,23 +103,23 @@ class Evaluation:
         steps = _lightning.Steps(
             self._task, self._model, self._training, self._device, measured, is_checked=not self._steps_may_fail
         )
-        with self._epoch() as loader:
-            first = next(loader)
-            steps.validate(itertools.chain([first], loader))
-        means, sums = measured.result()
+        with steps.attached("validate"):
+            with self._epoch() as loader:
+                first = next(loader)
+                steps.validate(itertools.chain([first], loader))
+            means, sums = measured.result()
+            is_sum = _is_sum(self._task, steps.loss_of, first, batches.size(first))
+        if is_sum:
+            data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
+            means["loss"] = measured.loss_per_example()
         logged = steps.evaluation(first)
-        if _mentions_sum(self._task, self._model):
-            with steps.attached("validate"):
-                if _is_sum(functools.partial(steps.loss_of, first), batches.size(first)):
-                    data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
-                    means["loss"] = measured.loss_per_example()
         return logged.apply(means), sums | combining.markers(logged.not_means, logged.of_batches)
 
     def _with_loss(self, function: Callable[..., Any], names: Sequence[str]) -> Measured:
         measured = self._measured(names)
 
-        def loss(batch: Any, start: int, stop: int) -> Any:
-            part = batches.to(self._convert(batches.slice_batch(batch, start, stop)), self._device)
+        def loss(batch: Any) -> Any:
+            part = batches.to(self._convert(batch), self._device)
             return measured.loss(part, compute=lambda: function(self._model, *part))
 
         def measure(batch: Any) -> list[Measurement]:
@@ -129,9 +127,9 @@ class Evaluation:
 
             def piece(start: int, stop: int) -> None:
                 def loss_of(place: int) -> Any:
-                    return loss(batch, start + place, start + place + 1)
+                    return loss(batches.slice_batch(batch, start + place, start + place + 1))
 
-                loss(batch, start, stop)
+                loss(batches.slice_batch(batch, start, stop))
                 pieces.append(measured.measure(stop - start, loss_of=loss_of))
 
             self._convert.attempt(lambda: self._micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
@@ -144,7 +142,7 @@ class Evaluation:
                 measured.record(measure(batch))
         means, sums = measured.result()
         count = min(batches.size(first), self._micro_batches.size)
-        if _mentions_sum(self._task, self._model) and _is_sum(functools.partial(loss, first), count):
+        if not code.is_built_in(self._task.loss) and _is_sum(self._task, loss, first, count):
             data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
             means["loss"] = measured.loss_per_example()
         return means, sums
@@ -160,31 +158,49 @@ def _note_order(examples: _examples.Examples, dataset: loaders.Batched, *, has_o
     examples.is_shuffled = has_own_evaluation and is_loader and (dataset.is_shuffled or dataset.draw is not None)
 
 
-def _mentions_sum(task: Task, model: nn.Module) -> bool:
-    """Whether the code of a custom loss, or of its task or model, has a sum. Only then is the loss probed."""
-    if code.is_built_in(task.loss) and not _uses_training_step(task, model):
-        return False
-    owner = type(getattr(task.loss, "__self__", task))
-    values = [getattr(member, "__func__", member) for cls in owner.__mro__ for member in vars(cls).values()]
-    values += [module for module in model.modules() if hasattr(module, "reduction")]
-    for function in filter(inspect.isfunction, code.definitions([*values, type(model), *map(type, values)])):
-        if "sum" in (*code.names_in(function.__code__), *function.__code__.co_consts):
-            return True
-        values += code.referenced(function)
-    settings = [it.keywords if isinstance(it, functools.partial) else getattr(it, "__dict__", {}) for it in values]
-    return any(str(it.get("reduction")) == "sum" for it in settings)
+def _is_sum(task: Task, loss: Callable[[Any], Any], batch: Any, count: int) -> bool:
+    """Whether a loss is a sum over the examples, judged on the first ``count`` of a batch.
 
-
-def _is_sum(loss: Callable[[int, int], Any], count: int) -> bool:
-    """Whether a batch's loss is about the sum of its halves' losses. Any weighted mean would lie between them."""
+    A sum doubles if each example is given twice, and any mean stays the same. Only half of the examples are doubled,
+    so that no more memory is needed than for a batch. Call this after measuring, because it runs the model again.
+    """
     if count < 2:
         return False
-    with contextlib.suppress(Exception):  # a loss that needs its whole batch may raise anything
-        for _ in range(3):  # a random loss can look like a sum once
-            first = abs(float(loss(0, count // 2)))
-            last = abs(float(loss(count // 2, count)))
-            whole = abs(float(loss(0, count)))
-            if not (whole > 1.01 * max(first, last) and math.isclose(whole, first + last, rel_tol=0.05)):
+    first = range(count // 2)
+    last = range(count // 2, count)
+
+    def loss_of(*parts: range) -> float:
+        return abs(float(loss(batches.select(batch, list(itertools.chain(*parts))))))
+
+    def is_close(value: float, expected: float) -> bool:
+        return math.isclose(value, expected, rel_tol=0.05)  # a sum may include a small penalty on the weights
+
+    with contextlib.suppress(Exception), _restoring_state(task):  # a loss that needs its whole batch may raise anything
+        for _ in range(2):  # a random loss can look like a sum once
+            half = loss_of(first)
+            if not (0 < half < math.inf and is_close(loss_of(first, first), 2 * half)):
+                return False
+            # Duplicates add log 2 to a contrastive loss or to Cox's, which can double it by chance.
+            if not is_close(loss_of(first, last), half + loss_of(last)):
                 return False
         return True
     return False
+
+
+@contextlib.contextmanager
+def _restoring_state(task: Task) -> Iterator[None]:
+    """Undo changes to a task's variables and its own generators, because a training may follow in the same request.
+
+    The model and the global generators need no care: an evaluation has its own.
+    """
+    from fl.tasks._user_code.snapshots.kept import TaskSnapshot  # imports torch
+
+    before = None
+    with contextlib.suppress(Exception):  # a task's objects may raise anything when they are inspected
+        before = TaskSnapshot(task)
+    try:
+        yield
+    finally:
+        if before:
+            with contextlib.suppress(Exception):
+                before.undo_variables()

@@ -338,20 +338,19 @@ class Steps:
             trainer.current_epoch += 1
 
     def validate(self, loader: Iterator[Any]) -> None:
-        """Measure all batches."""
+        """Measure all batches. Call this inside ``attached``."""
         model = self._model
-        with self.attached("validate"):
-            model.on_validation_model_eval()
-            model.on_validation_start()
-            model.on_validation_epoch_start()
-            for batch in map(self._transfer, loader):
-                model.on_validation_batch_start(batch, self._index)
-                if self._convert.attempt(functools.partial(self._loss, self._validation_loss, batch)) is not None:
-                    self._measured.record([self._measured.measure(self._count)])
-                model.on_validation_batch_end(self._outputs, batch, self._index)
-                self._index += 1
-            self._end_epoch(model.on_validation_epoch_end)
-            model.on_validation_end()
+        model.on_validation_model_eval()
+        model.on_validation_start()
+        model.on_validation_epoch_start()
+        for batch in map(self._transfer, loader):
+            model.on_validation_batch_start(batch, self._index)
+            if self._convert.attempt(functools.partial(self._loss, self._validation_loss, batch)) is not None:
+                self._measured.record([self._measured.measure(self._count)])
+            model.on_validation_batch_end(self._outputs, batch, self._index)
+            self._index += 1
+        self._end_epoch(model.on_validation_epoch_end)
+        model.on_validation_end()
 
     def evaluation(self, batch: Any) -> Corrections:
         """Return what ``validate`` has logged. One of its batches shows whether a score of overlap is a mean."""
@@ -370,7 +369,7 @@ class Steps:
 
         def logged(start: int, stop: int) -> dict[str, float]:
             self._values = {}
-            self.loss_of(batch, start, stop)
+            self.loss_of(batches.slice_batch(batch, start, stop))
             return {name: float(total / count) for name, (total, count) in self._values.items() if name in names}
 
         size = batches.size(batch)
@@ -386,9 +385,9 @@ class Steps:
             return {name for name in names if abs(whole[name] - apart[name]) > 1e-4}
         return set(names)
 
-    def loss_of(self, batch: Any, start: int, stop: int) -> Any:
-        """Return the validation loss of a part of a batch."""
-        return self._loss(self._validation_loss, self._transfer(batches.slice_batch(batch, start, stop)))
+    def loss_of(self, batch: Any) -> Any:
+        """Return the validation loss of a batch."""
+        return self._loss(self._validation_loss, self._transfer(batch))
 
     def _transfer(self, batch: Any) -> Any:
         model, self._count = self._model, batches.size(batch)

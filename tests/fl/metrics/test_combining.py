@@ -13,7 +13,9 @@ from fl.errors import FLError
 from fl.metrics import combining
 from fl.protocol.operations import Evaluate
 from fl.tasks.interface._results import EvaluationResult
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _custom_metrics
+from fl.tasks.trainer._selection import trainer_of
 from tests.fl.tasks.test_habits import simulated
 from tests.fl.tasks.test_opt_in import ask
 from tests.support.habits import SITES, Plain
@@ -174,6 +176,49 @@ def test_similar_names_of_means(name):
 def test_a_summed_loss_is_evaluated_for_each_example():
     result = simulated(inline(loss=nn.CrossEntropyLoss(reduction="sum")), 1, training__learning_rate=0.001)
     assert result.metrics["loss"] == pytest.approx(functional.cross_entropy(result.model()(X), Y).item())
+
+
+def test_a_summed_loss_is_found_however_it_is_written():
+    def loss(outputs, targets):
+        return functional.cross_entropy(outputs, targets) * len(targets)
+
+    result = simulated(inline(loss=loss), 1, training__learning_rate=0.001)
+    assert result.metrics["loss"] == pytest.approx(functional.cross_entropy(result.model()(X), Y).item())
+
+
+def evaluated(task):
+    arrays = {name: tensor.numpy() for name, tensor in task.model().state_dict().items()}
+    return trainer_of(task).evaluate_on(TensorDataset(X[:32], Y[:32]), arrays, TrainingConfig(batch_size=32))
+
+
+@pytest.mark.parametrize("value", [np.log(2), 0.01])
+def test_a_contrastive_mean_is_not_taken_for_a_sum(value):
+    """For half a batch, the loss is ``value``. Duplicates double the first; the second grows with the batch."""
+    similarity = np.log(15 / np.expm1(value))
+
+    class Contrastive(Skewed):
+        def loss(self, model, inputs, targets):
+            model(inputs)
+            logits = similarity * (inputs[:, None] == inputs).all(2).float()
+            return functional.cross_entropy(logits, torch.arange(len(inputs)))
+
+    assert evaluated(Contrastive()).metrics["loss"] == pytest.approx(np.log1p(31 / np.exp(similarity)), rel=1e-4)
+
+
+def test_the_search_for_a_summed_loss_leaves_no_trace_in_the_task():
+    class Annealed(Skewed):
+        def __init__(self):
+            self.calls = 0
+            self.generator = np.random.default_rng(0)
+
+        def loss(self, model, inputs, targets):
+            self.calls += 1
+            return functional.cross_entropy(model(inputs), targets) + 1e-6 * self.generator.random()
+
+    task = Annealed()
+    evaluated(task)
+    assert task.calls == 1
+    assert task.generator.random() == np.random.default_rng(0).random(2)[1]
 
 
 def test_a_loss_that_never_passes_the_batch_to_the_model_gives_no_accuracy():

@@ -116,6 +116,12 @@ class TaskSnapshot(_Bounded):
         """Whether an array has changed in place, which cannot be undone."""
         return any(part.has_changed(thorough=True) for part in self._parts if isinstance(part, parts.Watched))
 
+    def undo_variables(self) -> None:
+        """Undo all changes to variables and generators. Arrays, caches and loaders' workers stay as they are."""
+        for part in self._parts:
+            if not isinstance(part, parts.Watched) and part.has_changed(thorough=True):
+                part.restore()
+
     def undo_settings(self) -> None:
         """Undo a reader's changes, unless it has only filled caches. Generators and arrays stay as they are."""
         changed = [part for part in self._changed_parts() if not isinstance(part, parts.Watched | parts.Generator)]
