@@ -78,6 +78,9 @@ if TYPE_CHECKING:
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
 
+_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings._RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
+"""These depend on no record, so they leave the site also when the others may not."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Worker:
@@ -130,7 +133,7 @@ class Worker:
             payload: The server's message for a stage of secure aggregation.
             state: The version of the site's state to use, if the run has site state.
         """
-        # A simulated site's part of the common data cannot change on its own.
+        # A simulated site's part of the common data cannot change on its own, so it needs no fingerprint.
         has_own_data = self.site.data_dir is not None or self.fingerprint_key is not None
         recorder = fingerprints.record() if has_own_data else contextlib.nullcontext()
         job = None
@@ -145,20 +148,11 @@ class Worker:
                         reply = _unmasked_reply(job, self._release(job, rule))
             except Exception as err:  # a user's task may raise anything
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
-        if job and (warnings or recording):
-            reply = self._with_data_checks(job, reply, warnings, recording)
-        if job and job.private and isinstance(job.operation, _BASELINE_OPERATIONS):
-            return releases.attach(reply, job.release)  # any warning would show how far the work got
-        if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
-            reply = dataclasses.replace(reply, warnings=(BLANK_ROWS_WARNING,))  # for any data, so it reveals nothing
-        notes = (data_warnings._NO_ACCURACY, data_warnings._RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
-        for note in notes:  # these depend on no record
-            if note not in reply.warnings and any(warning.public == note for warning in warnings):
-                reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
-        if job and job.state_warning:
-            data_warnings.log_once(f"site {self.site.id}: {job.state_warning}")
-            reply = dataclasses.replace(reply, warnings=(*reply.warnings, job.state_warning))
-        if job and not job.policy.shows_row_numbers:  # a plain SuperNode has no runner that would do this
+        if job:
+            reply = self._with_fingerprint(job, reply, recording)
+            reply = self._with_warnings(job, reply, warnings)
+        policy = job.policy if job else self.policy
+        if not (policy and policy.shows_row_numbers):  # also here, because a plain SuperNode has no runner
             reply = redacted(reply)
         return releases.attach(reply, job.release if job else releases.of_request(request))
 
@@ -352,30 +346,40 @@ class Worker:
 
         return redact_failure(err, failure, self.site.id)
 
-    def _with_data_checks(
-        self,
-        job: WorkerJob,
-        reply: Reply,
-        warnings: list[data_warnings.DataWarning],
-        recording: fingerprints.Recording | None,
-    ) -> Reply:
-        """Add the warnings and the fingerprint, unless differential privacy applies: both depend on single records."""
+    def _with_fingerprint(self, job: WorkerJob, reply: Reply, recording: fingerprints.Recording | None) -> Reply:
+        """Add the fingerprint of the data. Under differential privacy it has no digest, which depends on records."""
+        if not recording or reply.failure or not (computes(job.request) and job.operation.uses_split):
+            return reply
+        fingerprint = recording.fingerprint
+        if request_checks.hides_records(job):
+            if fingerprint != fingerprints.STABLE:
+                is_stable = self.task.has_stable_split(self.site)
+                fingerprint = fingerprints.STABLE if is_stable else recording.without_digest()
+        elif fingerprint:
+            fingerprint = recording.keyed(self.fingerprint_key() if self.fingerprint_key else b"")
+        return dataclasses.replace(reply, fingerprint=fingerprint)
+
+    def _with_warnings(self, job: WorkerJob, reply: Reply, warnings: list[data_warnings.DataWarning]) -> Reply:
+        """Log all warnings at the site, and add those to the reply that may leave it."""
         for warning in warnings:
             data_warnings.log_once(f"site {self.site.id}: {warning.message}")
-        if reply.failure or not (computes(job.request) and job.operation.uses_split):
-            recording = None
-        fingerprint = recording.fingerprint if recording else ""
-        if request_checks.hides_records(job):
-            if recording and fingerprint != fingerprints.STABLE:
-                fingerprint = (
-                    fingerprints.STABLE if self.task.has_stable_split(self.site) else recording.without_digest()
-                )
-            return dataclasses.replace(reply, fingerprint=fingerprint)
-        if recording and fingerprint:
-            fingerprint = recording.keyed(self.fingerprint_key() if self.fingerprint_key else b"")
-        return dataclasses.replace(
-            reply, warnings=tuple(warning.public for warning in warnings), fingerprint=fingerprint
-        )
+        if job.private and isinstance(job.operation, _BASELINE_OPERATIONS):
+            return reply  # any warning would show how far the work got
+
+        raised = [warning.public for warning in warnings]
+        if job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
+            shown = [BLANK_ROWS_WARNING]  # for any data, so that it reveals nothing
+        elif request_checks.hides_records(job):
+            shown = []  # a warning can depend on a single record
+        else:
+            shown = list(raised)
+        for note in _RECORD_FREE_WARNINGS:
+            if note in raised and note not in shown:
+                shown.insert(0, note)
+        if job.state_warning:
+            data_warnings.log_once(f"site {self.site.id}: {job.state_warning}")
+            shown.append(job.state_warning)
+        return dataclasses.replace(reply, warnings=tuple(shown))
 
 
 def _count_query(job: WorkerJob, rule: Rule, exact: Result) -> None:
