@@ -17,11 +17,10 @@ from edge.runner._sent_bases import SentBases
 from edge.runner._small_changes import ChangeCheck
 from edge.runner._task_executor import Execution, TaskExecutor
 from edge.runner._task_timer import TaskTimer
-from edge.runner._unpacked_apps import UnpackedApps
 from edge.runner._withdrawal import Watch, WithdrawnError
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
-from edge.runner.clientapp import App, AppError
+from edge.runner.clientapp import App, AppError, UnpackedApps
 from edge.runner.egress_record import EgressRecord
 from edge.runner.grant import Grant
 from edge.runner.inbox_source import InboxSource

@@ -49,6 +49,7 @@ from fl.tasks.runtime._file_changes import metadata_digest
 OBJECT = "object/"
 SECAGG_KEY = "secagg-dir"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
+MAX_UNPACKED_APPS = 32
 RUN_FILE_APP = "fl.flower.client_app:app"
 """The ClientApp of every run file."""
 BUILTIN_FILES = frozenset({"pyproject.toml", ".info/CONTENT"})
@@ -139,6 +140,37 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         raise AppError(err.message_with_hint) from err
     except (OSError, ValueError, KeyError) as err:
         raise AppError(f"the app names no clientapp: {err}") from err
+
+
+class UnpackedApps:
+    """The most recently used apps in a directory. A deleted app is unpacked again for its next task.
+
+    They are limited, because a runner that uses task pods never restarts.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._digests: list[str] = []
+        """The least recently used first."""
+
+    def unpack(self, bundle: bytes, digest: str) -> App:
+        """Unpack an app, and delete the oldest beyond the limit."""
+        app = unpack(bundle, digest, self._directory)
+        if digest in self._digests:
+            self._digests.remove(digest)
+        self._digests.append(digest)
+        if len(self._digests) > MAX_UNPACKED_APPS:
+            self._delete(self._digests.pop(0))
+        return app
+
+    def _delete(self, digest: str) -> None:
+        # Renamed first, because the remains of a failed deletion would count as unpacked.
+        discarded = self._directory / f".{digest}.old"
+        try:
+            (self._directory / digest).rename(discarded)
+        except OSError:
+            return
+        shutil.rmtree(discarded, ignore_errors=True)
 
 
 def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job: RunFileJob | None) -> SiteRequest:
@@ -302,7 +334,8 @@ def answer(
     Returns:
         The unredacted errors, for the site only; empty if there were none.
     """
-    context, message, folder = _open(received)
+    context, message, folder = _read_input(received)
+    # Confined code has a copy of the masking identity, whose path replaces the site's during this task.
     original = {key: value for key, value in context.node_config.items() if secagg and key == SECAGG_KEY}
     context.node_config.update(dict.fromkeys(original, str(secagg)))
 
@@ -314,13 +347,14 @@ def answer(
     with disclosure.capture_errors() as errors, disclosure._running_app(directory), files.use_blob_store(blob_store):
         try:
             if folders and reference != RUN_FILE_APP:
-                _enter(folders / (folder or str(context.run_id)))
-            reply = load(reference, directory)(message=message, context=context)
+                _enter_run_folder(folders / (folder or str(context.run_id)))
+            client_app = load(reference, directory)
+            reply = client_app(message=message, context=context)
             if not isinstance(reply, Message):
                 raise TaskError(f"the app returned a {type(reply).__name__}, not a Message", public=True)
             write(reply)
         except (Exception, SystemExit, KeyboardInterrupt) as err:
-            error = _error(err)
+            error = _flower_error(err)
             # A private run's pipeline catches every Exception itself, and the other errors may have escaped from one.
             if reference != RUN_FILE_APP and isinstance(err, Exception):
                 error = Error(error.code, with_allowed_location(error.reason or "", err, context))
@@ -390,13 +424,13 @@ def failure_of(path: Path, *, reads_content: bool) -> str:
     return failure.reason if failure and failure.code != "malformed" else ""
 
 
-def _enter(folder: Path) -> None:
+def _enter_run_folder(folder: Path) -> None:
     """Change to a run's directory, so that runs do not overwrite each other's files."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     os.chdir(folder)
 
 
-def _open(received: Path) -> tuple[Context, Message, str]:
+def _read_input(received: Path) -> tuple[Context, Message, str]:
     pieces = dict(task_file.read(received))
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
@@ -423,7 +457,7 @@ def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
     writer.finish()
 
 
-def _error(err: BaseException) -> Error:
+def _flower_error(err: BaseException) -> Error:
     """Convert an exception to a Flower ``Error``, with a reason that is redacted for the centre."""
     reason = disclosure.redact_error(err)
     if isinstance(err, LoadError):  # safe to send: it only quotes the app's pyproject.toml

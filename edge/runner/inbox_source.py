@@ -46,9 +46,14 @@ class InboxSource:
     """
 
     def __init__(self, home: Home, site: SiteFile, notifications: Notifications) -> None:
-        self._home, self._site, self._notifications = home, site, notifications
+        self._home = home
+        self._site = site
+        self._notifications = notifications
         self._inbox = Inbox(home)
-        self._message, self._message_id, self._run = link.Envelope(), "", b""
+        self._message = link.Envelope()
+        self._message_id = ""
+        self._run = b""
+        """The centre's serialised description of the current task's run."""
         self._abandoned: dict[str, str] = {}
         """The reason for each abandoned message that the link has not removed yet."""
         self._sweep_at = 0.0
@@ -66,7 +71,7 @@ class InboxSource:
             self._message = message
             self._run = self._inbox.run(run_id) or b""
             task = node_run.task_for(message.head, self._run)
-            self._begin(task)
+            self._assume_identity(task)
             return task
         if time.monotonic() > self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
@@ -75,10 +80,10 @@ class InboxSource:
 
     def resume(self, task: Task) -> bool:
         """Continue a task of the previous runner process, and return whether its message is still unanswered."""
-        self._begin(task)
+        self._assume_identity(task)
         return self._inbox.has_message(task.message_id)
 
-    def _begin(self, task: Task) -> None:
+    def _assume_identity(self, task: Task) -> None:
         """Take on the task's identity, with which the runner's own replies are created."""
         self._message_id = task.message_id
         messages.identify(task.run_id, task.task_id, task.node_id)
@@ -118,7 +123,7 @@ class InboxSource:
         configs = {}
         seen = set()
         try:
-            for object_id, content in self._objects(task, writer, received):
+            for object_id, content in self._write_objects(task, writer, received):
                 # Admission reads these objects and the task reads them again, so no name may be ambiguous.
                 if object_id in seen or not DIGEST.fullmatch(object_id):
                     raise DownloadError("an object's id is repeated or is not a SHA-256 digest")
@@ -131,8 +136,8 @@ class InboxSource:
             raise DownloadError("its object file is malformed") from err
         return configs
 
-    def _objects(self, task: Task, writer: task_file.Writer, received: Path) -> Iterator[tuple[str, bytes]]:
-        """Yield all objects; of those in the object file that hold no settings, only the first bytes."""
+    def _write_objects(self, task: Task, writer: task_file.Writer, received: Path) -> Iterator[tuple[str, bytes]]:
+        """Give the task its objects, and yield each; of one in the object file without settings, the first bytes."""
         for object_id, content in self._message.objects.items():
             yield object_id, content
             writer.add(clientapp.OBJECT + object_id, content)

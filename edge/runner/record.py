@@ -20,7 +20,7 @@ class ClaimedTask:
     """Whether the reply in the output file is in the egress log."""
 
 
-class Record:
+class ClaimFile:
     """The file ``task.json``."""
 
     def __init__(self, path: Path) -> None:

@@ -6,12 +6,12 @@ A task is the execution of one message. The loop is single-threaded, and the tas
                (task.json) (output file) (egress log)
 
 * *recorded*: the app is unpacked, the message's objects are written to the input file, the request is admitted
-  (``edge.admission``), and the executor runs the app. Every failure produces an error reply with a reason. If the
-  message is cancelled, the task is killed, and nothing is stored or logged. If the owner withdraws access, the task is
-  killed too, and the reply is a refusal (``edge._permits``).
+  (``edge.runner.task_permit``), and the executor runs the app. Every failure produces an error reply with a reason. If
+  the message is cancelled, the task is killed, and nothing is stored or logged. If the owner withdraws access, the task
+  is killed too, and the reply is a refusal (``edge._permits``).
 * *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
-* *logged*: the reply has its permit and its entry in the egress log, or else the task is abandoned. A run file's slow
-  reply is then kept for a resumed run (``edge.runner._kept_reply``).
+* *logged*: the reply has its permit and its entry in the egress log (``edge.runner.egress_record``), or else the task
+  is abandoned. A run file's slow reply is then stored for a resumed run (``edge.runner._kept_reply``).
 * *delivered*: the reply is in the outbox, and the context is stored.
 
 After a crash, the restarted runner first reads ``task.json``. It delivers the reply of a *logged* task, and an error
@@ -42,7 +42,7 @@ from edge.runner.events import TaskEvents
 from edge.runner.inbox_source import POLL_S, InboxSource
 from edge.runner.notifications import Notifications
 from edge.runner.outcome import MessageCancelledError
-from edge.runner.record import ClaimedTask, Record
+from edge.runner.record import ClaimedTask, ClaimFile
 from edge.runner.site_state import Sweeper
 from edge.runner.task_permit import TaskPermit
 from edge.status import _round_times
@@ -68,7 +68,8 @@ class Runner:
     """
 
     def __init__(self, home: Home, executor: TaskExecutor, say: Callable[[str], None]) -> None:
-        self._home, self._site = home, home.site()
+        self._home = home
+        self._site = home.site()
         self._work = home.path / "runner"
         self._log_line = say
         self._events = TaskEvents(home.path / TASKS_LOG, home.path / PRIVATE_LOG)
@@ -76,7 +77,7 @@ class Runner:
         self._apps = self._work / "apps"
         self._received = self._work / "received.parcel"
         self._answered = self._work / "answered.parcel"
-        self._record = Record(self._work / "task.json")
+        self._claim_file = ClaimFile(self._work / "task.json")
         self._states = Store(home.app_state, self._site.app_state_mib * MIB)
         self._sweeper = Sweeper(home)
         self._executor = executor
@@ -142,7 +143,8 @@ class Runner:
 
     def _recover_interrupted_task(self) -> None:
         """Reply for the task that a crash interrupted, and clear the work directory."""
-        work, claimed = self._work, self._record.read()
+        work = self._work
+        claimed = self._claim_file.read()
         if claimed is not None and self._inbox.resume(claimed.task):
             self._events.abandoned(claimed.task, RESTARTED)
             try:
@@ -155,7 +157,7 @@ class Runner:
             except (StorageError, ValueError) as err:
                 self._inbox.abandon(claimed.task, RESTARTED)
                 self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
-        self._record.clear()
+        self._claim_file.clear()
         _kept_update.clear_slots(self._home)
         # Do not reuse unpacked apps, because one app may have modified the files of another.
         shutil.rmtree(work, ignore_errors=True)
@@ -163,27 +165,11 @@ class Runner:
         work.chmod(0o700)
 
     def _handle(self, task: Task) -> None:
-        """Take a task from its claim to its reply."""
+        """Take a task from its claim to its reply, unless it is cancelled or must be abandoned, and clean up."""
         began = time.monotonic()
         self._answerer.begin()
         try:
-            self._heartbeat.begin(task.message_id)
-            self._record.write(ClaimedTask(task))
-            if not self._events.is_pending(task):
-                self._events.started(task)
-            permit = TaskPermit(self._home, self._site, task)
-            record = EgressRecord(self._home, self._site, permit)
-            summary = self._answerer.answer(task, permit, record)
-            self._inbox.beat()  # the reply to a cancelled message never leaves, so it is not logged
-            self._log_reply(task, permit, record)
-            self._answerer.store_slow_reply(task, permit, record)
-            self._deliver(task)
-            if record.is_pending:
-                self._events.pending(task)
-            else:
-                took_s = time.monotonic() - began
-                parts_s = self._answerer.timer.finish(self._round_times)
-                self._events.ended(task, self._answered, took_s, has_raised=self._answerer.has_raised, parts_s=parts_s)
+            summary = self._reply_to(task, began)
         except MessageCancelledError:
             summary = "cancelled by the centre"
             self._events.cancelled(task)
@@ -196,9 +182,32 @@ class Runner:
         self._say(f"run {task.run_id}, {task.kind}: {summary}; {took_s:.2f} s in all")
         self._clean_up_task()
 
+    def _reply_to(self, task: Task, began: float) -> str:
+        """Take a task through the states in the module's docstring, and return a summary for the log."""
+        self._heartbeat.begin(task.message_id)
+        self._claim_file.write(ClaimedTask(task))
+        if not self._events.is_pending(task):  # a request that waits for approval is repeated often
+            self._events.started(task)
+        permit = TaskPermit(self._home, self._site, task)
+        record = EgressRecord(self._home, self._site, permit)
+
+        summary = self._answerer.answer(task, permit, record)
+        self._inbox.beat()  # the reply to a cancelled message never leaves, so it is not logged
+        self._log_reply(task, permit, record)
+        self._answerer.store_slow_reply(task, permit, record)
+        self._deliver(task)
+
+        if record.is_pending:
+            self._events.pending(task)
+        else:
+            took_s = time.monotonic() - began
+            parts_s = self._answerer.timer.finish(self._round_times)
+            self._events.ended(task, self._answered, took_s, has_raised=self._answerer.has_raised, parts_s=parts_s)
+        return summary
+
     def _clean_up_task(self) -> None:
-        """Delete the finished task's record and files, and let the executor clean up."""
-        self._record.clear()
+        """Delete the finished task's claim and files, and let the executor clean up."""
+        self._claim_file.clear()
         self._executor.settle()
         self._bases.end_task()
         for path in (self._received, self._answered):
@@ -207,11 +216,13 @@ class Runner:
         self._answered.with_name(f"{self._answered.name}.part").unlink(missing_ok=True)  # a killed task leaves it
 
     def _log_reply(self, task: Task, permit: TaskPermit, record: EgressRecord) -> None:
+        """Store the permit and the egress log's entry, without which the reply must not leave."""
         permit.store_for_reply(self._answered, is_from_app=record.is_from_app)
         record.log_reply(self._answered)
-        self._record.write(ClaimedTask(task, is_logged=True))
+        self._claim_file.write(ClaimedTask(task, is_logged=True))
 
     def _deliver(self, task: Task) -> None:
+        """Put the logged reply into the outbox."""
         reply = clientapp.read_reply(self._answered)
         if self._answerer.is_state_stored and reply.context:
             reply = dataclasses.replace(reply, context=without_stored_state(reply.context))

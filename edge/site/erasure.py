@@ -14,7 +14,7 @@ from edge._permits.withholding import Withheld
 from edge.egress._withheld import WithheldOutcome, note_open_sums
 from edge.home import Home
 from edge.runner.app_state_store import REPLY
-from edge.runner.record import Record
+from edge.runner.record import ClaimFile
 from edge.spool import _kept_replies, revocation
 from edge.spool.inbox import Inbox
 from fl.errors import FLError
@@ -64,7 +64,7 @@ def erase(home: Home, say: Callable[[str], None]) -> None:
 
 
 def _unfinished(home: Home) -> Iterator[tuple[Withheld, WithheldOutcome]]:
-    claimed = Record(home.path / "runner" / "task.json").read()
+    claimed = ClaimFile(home.path / "runner" / "task.json").read()
     if claimed and not claimed.is_logged:
         yield Withheld(home, None, claimed.task.run_id, claimed.task.kind), "stopped"
     for reply in Inbox(home).replies():

@@ -52,11 +52,20 @@ def handle(message: Message, context: Context) -> Message:
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
     with _reporting_version(message, context):
         reply = _answer(message, context)
+    _remember_failure(context, reply)
+    store_release(context, message.metadata.message_id, reply.release or Release(request="invalid request"))
+    return _encode_reply(reply, message)
+
+
+def _remember_failure(context: Context, reply: Reply) -> None:
     if reply.failure and computes(reply.request):
         context.state[_FAILED] = ConfigRecord()
     elif reply.request.stage == "mask":
         context.state.pop(_FAILED, None)
-    store_release(context, message.metadata.message_id, reply.release or Release(request="invalid request"))
+
+
+def _encode_reply(reply: Reply, message: Message) -> Message:
+    """Return the Flower message for a reply. Its arrays go into a file if the centre accepts that."""
     digest = kind = ""
     if records.accepts_files(message.content):
         model_digest = file_named(message.metadata.group_id)
@@ -78,6 +87,7 @@ def _reporting_version(message: Message, context: Context) -> contextlib.Abstrac
 
 
 def _answer(message: Message, context: Context) -> Reply:
+    """Decode the request, load its task, and have the worker answer."""
     site = site_of(context)
     placeholder = Request(phase="evaluate", round=0, attempt=0, seed=0)
     try:
@@ -87,6 +97,7 @@ def _answer(message: Message, context: Context) -> Reply:
             arrays = files.attached_model()
     except records.MalformedRecordError as err:
         return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
+
     split = records.read_split(message.content)
     site = dataclasses.replace(
         site,
@@ -107,8 +118,16 @@ def _answer(message: Message, context: Context) -> Reply:
         if may_locate:
             reason = disclosure._with_location(reason, err)
         return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
+
+    worker = _worker_for(message, context, task, training, site)
+    ranks = int(context.node_config.get("fedfleet-ranks", 1))
+    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files._attached_base()):
+        return worker.answer(job.request, arrays, payload, state)
+
+
+def _worker_for(message: Message, context: Context, task: Task, training: TrainingConfig, site: Site) -> Worker:
     rounder = files.rounder(records.read_rounding(message.content))
-    worker = Worker(
+    return Worker(
         task,
         training,
         site,
@@ -120,9 +139,6 @@ def _answer(message: Message, context: Context) -> Reply:
         keeps_history=True,
         write_vector=files._vector_writer() if records.accepts_files(message.content) else None,
     )
-    ranks = int(context.node_config.get("fedfleet-ranks", 1))
-    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files._attached_base()):
-        return worker.answer(job.request, arrays, payload, state)
 
 
 def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
@@ -143,7 +159,7 @@ def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[T
         if folder is None:
             raise ConfigError("run.send_base needs a fedfleet site, but this is a plain SuperNode")
         job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))
-    if not computes(job.request):
+    if not computes(job.request):  # importing a custom task can take long, and a stage of keys does not need it
         is_checked = not is_custom or (job.request.stage == "advertise" and _FAILED in context.state)
         task = create() if is_checked else UnloadedTask()
         return task, None

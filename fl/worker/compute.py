@@ -76,13 +76,13 @@ def compute(job: WorkerJob) -> Result:
             stack.enter_context(holdout_marks.require_applied(job.task, site))
         stack.enter_context(trainer_of(job.task).request())
         uncounted_parts = stack.enter_context(uncounted.recording())
-        result = _compute(job)
+        result = _dispatch(job)
     if isinstance(job.operation, Train):  # its rows are those of the training set
         uncounted_parts.discard("evaluation")
     return dataclasses.replace(result, is_counted=False) if uncounted_parts else result
 
 
-def _compute(job: WorkerJob) -> Result:
+def _dispatch(job: WorkerJob) -> Result:
     trainer = trainer_of(job.task)
     trainer.require(*_needed_features(job))
     match job.operation:
@@ -239,20 +239,22 @@ def _train(job: WorkerJob, operation: Train) -> Result:
     job, variables, hooks = receive_variables(job, operation, training)
     is_evaluated = operation.evaluate and job.is_masked
     requested_effort = float(operation.effort.get(job.site.id, 1.0))
-    effort = min(MAX_EFFORT, max(MIN_EFFORT, requested_effort))
+    effort = min(MAX_EFFORT, max(MIN_EFFORT, requested_effort))  # the centre chooses it, so the site bounds it
     seed = site_seeds.of_training(job.site, job.request.seed, received, training, effort)
+
     evaluation: dict[str, float] = {}
     withheld = ""
     with _data_parallel(job, training) as rank:  # before the evaluation, which would initialise CUDA
         if is_evaluated and rank == 0:
             evaluation, withheld = _masked_evaluation(job, operation)
         trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
+
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
     weight = trained.weight or trained.num_examples
     metrics = round_metrics.of_training(trained.metrics) | evaluation if job.is_masked else dict(trained.metrics)
     report = dataclasses.asdict(trained.report)
-    if trained.is_idle and request_checks.hides_records(job):
+    if trained.is_idle and request_checks.hides_records(job):  # that can depend on a record, so it stays at the site
         data_warnings.log_once(f"site {job.site.id}: the training has changed no parameter")
     elif trained.is_idle and job.is_masked:
         metrics[round_metrics.IDLE] = 1

@@ -31,6 +31,7 @@ from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.errors import ModelMismatchError, PolicyDifferenceError
 from fl.secagg.local import LocalModel, LocalUpdate
+from fl.secagg.local import Reply as SiteReply
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
 from fl.secagg.storage import AUTHORITY, IDENTITY, read_identity, read_public_key
@@ -133,6 +134,7 @@ def answer_securely(
     if request.stage != "advertise" and "session" not in memory:
         failure = Failure(code="session_lost", reason="the site has restarted since the round began")
         return Reply(site=site, request=request, failure=failure)
+
     directory = secure.directory
     files = SiteFiles(
         site=site,
@@ -144,13 +146,11 @@ def answer_securely(
     )
     sealed = memory.get("session")
     memory.clear()  # even if it fails, this stage is never answered twice from the same session
+
     model = None
     if request.stage == "mask" and arrays is not None:
         digest_with = functools.cache(functools.partial(_model_digest, arrays))
         layout = Layout.of(arrays)
-        rounding_key = None
-        if secure.has_public_rounding:
-            rounding_key = hashlib.sha256(f"rounding {request.seed} {site}".encode()).digest()
         accepted: list[RoundConfig] = []
         if is_update:
             subjects = (differencing.training_subject(differencing.UPDATE, dataset, digest_with("blake3")),)
@@ -159,11 +159,7 @@ def answer_securely(
             subjects += (differencing.training_subject(differencing.METRICS, dataset, digest),)
 
         def accept(config: RoundConfig, cohort: tuple[str, ...], _: bytes) -> None:
-            # With sizes of its choice, the centre could make a decline depend on any single element.
-            if config.may_be_declined and config.sizes != tuple(math.prod(shape) for _, shape in layout.entries):
-                raise ModelMismatchError(
-                    "the global model's tensors differ from those in the configuration", code="layout_differs"
-                )
+            _check_layout(config, layout)
             accepted.append(config)
             if on_accepted:
                 on_accepted(config, cohort, digest_with("blake3"))
@@ -176,18 +172,15 @@ def answer_securely(
             subjects=subjects,
             terms=terms,
             noise_key=noise_key,
-            rounding_key=rounding_key,
+            rounding_key=_public_rounding_key(request, site) if secure.has_public_rounding else None,
             on_accepted=accept,
             on_pair_key=on_pair_key,
             write_vector=write_vector,
         )
+
     state_key = secure._derive_key(site, b"fedfleet sealed session")
     reply, session = answer(files, payload, sealed=sealed, state_key=state_key, model=model)
-    if not reply.refused and reply.receipt is None:  # a refusal or a receipt ends the session
-        memory["session"] = session
-    if not reply.refused and reply.vector is None:
-        memory["asked"] = request_digest
-        memory["answer"] = reply.payload
+    _remember(memory, reply, session, request_digest)
     if reply.receipt:
         _store_receipt(directory / "receipts", request, reply.receipt)
     exposure = reply.refused.exposure if isinstance(reply.refused, PolicyDifferenceError) else None
@@ -196,6 +189,29 @@ def answer_securely(
         names = ", ".join(dict.fromkeys(name.removeprefix(EVALUATION) for name in reply.withheld))
         data_warnings.log_once(f"site {site}: the run does not ask for these metrics: {names:.500}")
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal)
+
+
+def _public_rounding_key(request: Request, site: str) -> bytes:
+    return hashlib.sha256(f"rounding {request.seed} {site}".encode()).digest()
+
+
+def _check_layout(config: RoundConfig, layout: Layout) -> None:
+    # With sizes of its choice, the centre could make a decline depend on any single element.
+    if config.may_be_declined and config.sizes != tuple(math.prod(shape) for _, shape in layout.entries):
+        raise ModelMismatchError(
+            "the global model's tensors differ from those in the configuration", code="layout_differs"
+        )
+
+
+def _remember(memory: MutableMapping[str, bytes], reply: SiteReply, session: bytes, request_digest: bytes) -> None:
+    """Store the sealed session for the next stage, and the reply for a repetition of this one."""
+    if reply.refused:  # which ends the session
+        return
+    if reply.receipt is None:  # so does a receipt
+        memory["session"] = session
+    if reply.vector is None:  # a masked vector is too large for the context
+        memory["asked"] = request_digest
+        memory["answer"] = reply.payload
 
 
 def _model_digest(arrays: Arrays, algorithm: Algorithm) -> bytes:

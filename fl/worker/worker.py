@@ -143,11 +143,12 @@ class Worker:
                 rule = request_checks.authorise(job)
                 with data_warnings.hiding_records(is_hidden=request_checks.hides_records(job)):
                     if job.is_masked:
-                        reply = self._mask(job, rule, payload)
+                        reply = self._answer_stage(job, rule, payload)
                     else:
-                        reply = _unmasked_reply(job, self._release(job, rule))
+                        result = self._releasable_result(job, rule)
+                        reply = _unmasked_reply(job, result)
             except Exception as err:  # a user's task may raise anything
-                reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
+                reply = Reply(site=self.site.id, request=request, failure=self.failure_of(request, err, job))
         if job:
             reply = self._with_fingerprint(job, reply, recording)
             reply = self._with_warnings(job, reply, warnings)
@@ -175,7 +176,7 @@ class Worker:
             training=self.training,
             site=site,
             secure=self.secure,
-            private=worker._private(request, operation) if is_private else None,
+            private=worker.private_site(request, operation) if is_private else None,
             directory=directory,
             policy=owner_policy,
             run=self.run,
@@ -185,7 +186,8 @@ class Worker:
         job.release = releases.of_job(job)
         return job
 
-    def _private(self, request: Request, operation: Operation) -> PrivateSite:
+    def private_site(self, request: Request, operation: Operation) -> PrivateSite:
+        """Return the terms and the ledger of a private request. A simulation overrides this to seed the noise."""
         from fl.worker.privacy import PrivateSite  # imports cryptography, which other runs do not need
 
         assert self.policy
@@ -195,7 +197,7 @@ class Worker:
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
 
-    def _release(self, job: WorkerJob, rule: Rule, kept: KeptUpdate | None = None) -> Result:
+    def _releasable_result(self, job: WorkerJob, rule: Rule, kept: KeptUpdate | None = None) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
@@ -204,6 +206,7 @@ class Worker:
         versions = site_state.load(job, self.store, self._outlook(job, version), keeps_history=self.keeps_history)
         if rule.is_update and not job.private and (rounder := self.rounder(job.request)):
             job.state_warning = rounder.check() or job.state_warning
+
         with (
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
@@ -211,7 +214,8 @@ class Worker:
             exact = kept.result(job, compute) if kept else compute(job)
         request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)
-        if versions:
+
+        if versions:  # before the update is stored, which refers to this version
             versions.save(job.site.state, version)
         if kept:
             kept.keep(versions.fingerprint(version) if versions and version else "")
@@ -259,7 +263,7 @@ class Worker:
         rounder = self.rounder(job.request)
         return dataclasses.replace(result, arrays=rounder.compress(arrays) if rounder else arrays)
 
-    def _mask(self, job: WorkerJob, rule: Rule, payload: bytes) -> Reply:
+    def _answer_stage(self, job: WorkerJob, rule: Rule, payload: bytes) -> Reply:
         """Answer one stage of secure aggregation."""
         from fl.worker.contributions import Contribution
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
@@ -269,7 +273,7 @@ class Worker:
 
         def compute_update(_: Arrays) -> LocalUpdate:
             """Called in the stage ``mask``, once the protocol has accepted the server's message."""
-            update = _as_update(self._release(job, rule, kept))
+            update = _as_update(self._releasable_result(job, rule, kept))
             if rule.is_query and not job.private:
                 return dataclasses.replace(update, vector_P=update.vector_P.astype(np.float32))
             rounder = self.rounder(job.request) if rule.is_update and not job.private else None
@@ -277,15 +281,8 @@ class Worker:
 
         assert job.secure
         request = job.request
-        arrays = job.arrays
-        subjects = initial_model.subjects(job)
-        if rule.is_query and computes(request):  # the answer takes the place of an update
-            layout = job.query.layout if job.private else job.query.counted_layout
-            arrays = layout.split(np.zeros(layout.size, np.float32))
-            subjects = () if job.private else job.query.subjects_at(job.site)
         access = job.site.access
-        if job.operation == CountClasses() and not job.private:  # with the counts
-            subjects = (differencing.training_subject(differencing.CLASS_COUNTS, access.dataset),)
+        arrays, subjects = _shape_and_subjects(job, rule)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None
         with kept or contextlib.nullcontext():
@@ -330,7 +327,8 @@ class Worker:
         assert job.secure
         return KeptUpdate(self.store, offer, job.secure._derive_key(self.site.id, b"fedfleet kept update"))
 
-    def _failure(self, request: Request, err: Exception, job: WorkerJob | None) -> Failure:
+    def failure_of(self, request: Request, err: Exception, job: WorkerJob | None) -> Failure:
+        """Return an error in the form that may leave the site. A rehearsal overrides this to raise it."""
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
@@ -430,6 +428,19 @@ def _unmasked_reply(job: WorkerJob, result: Result) -> Reply:
         arrays=result.arrays if result.vector_P is None else job.query.as_arrays(result.vector_P),
         report=result.report,
     )
+
+
+def _shape_and_subjects(job: WorkerJob, rule: Rule) -> tuple[Arrays | None, tuple[str, ...]]:
+    """Return arrays with the layout of a masked sum, and what the sum is about; see ``fl.secagg.differencing``."""
+    arrays = job.arrays
+    subjects = initial_model.subjects(job)
+    if rule.is_query and computes(job.request):  # the answer takes the place of an update
+        layout = job.query.layout if job.private else job.query.counted_layout
+        arrays = layout.split(np.zeros(layout.size, np.float32))
+        subjects = () if job.private else job.query.subjects_at(job.site)
+    if job.operation == CountClasses() and not job.private:  # with the counts
+        subjects = (differencing.training_subject(differencing.CLASS_COUNTS, job.site.access.dataset),)
+    return arrays, subjects
 
 
 def _evaluated_model(job: WorkerJob, rule: Rule) -> Arrays | None:

@@ -26,7 +26,8 @@ class _SeededSite(PrivateSite):
 class SeededWorker(Worker):
     """A simulated site of a private run."""
 
-    def _private(self, request: Request, operation: Operation) -> PrivateSite:
+    def private_site(self, request: Request, operation: Operation) -> PrivateSite:
+        """Return a private site whose noise follows from a seed."""
         assert self.policy
         training = training_config_for(request, self.training, operation=operation)
         return _SeededSite.of(self.task, training, self.site, request, self.home, self.policy.privacy)

@@ -13,7 +13,7 @@ from edge.fleet.deploys import _renewal
 from edge.fleet.operations import helm
 from edge.home import SiteFile
 from edge.link import _upkeep
-from edge.runner import _unpacked_apps, app_state_store, site_state
+from edge.runner import app_state_store, clientapp, site_state
 from edge.spool import _kept_replies, inbox, studies
 from edge.status import _work_directories
 from fl._web import drafts
@@ -124,7 +124,7 @@ FIGURES = {
     "Privacy budget": [f"{100 * _upkeep.BUDGET_WARNING_SHARE:g} % of"],
     "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
     "State of Flower apps": [days(app_state_store.KEPT_S), f"{SITE.app_state_mib} MiB"],
-    "Unpacked apps and their packages": [f"{_unpacked_apps.MAX_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
+    "Unpacked apps and their packages": [f"{clientapp.MAX_UNPACKED_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
     "Work directories": [days(_work_directories.KEPT_S), f"{_work_directories.MAX_KEPT} directories"],
     "Spool": [days(inbox.RUN_KEPT_S), days(_kept_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
     "Site's logs": [mib(processes.MAX_LOG_BYTES), mib(_access_log.MAX_BYTES), f"{_access_log.OLD_FILES} copies"],

@@ -13,7 +13,7 @@ from edge.approvals import store
 from edge.home import Home
 from edge.link import _upkeep
 from edge.link.show import status_now
-from edge.runner import _unpacked_apps, secagg_files
+from edge.runner import clientapp, secagg_files
 from fl.errors import NotNowError
 from fl.link import certificates, report
 from fl.privacy.cost import rho_of
@@ -83,8 +83,8 @@ def test_the_owner_is_warned_of_low_disk_space(tmp_path, monkeypatch, free_gib, 
 
 
 def test_only_the_most_recently_used_apps_stay_unpacked(tmp_path, monkeypatch):
-    monkeypatch.setattr(_unpacked_apps, "MAX_APPS", 2)
-    apps = _unpacked_apps.UnpackedApps(tmp_path)
+    monkeypatch.setattr(clientapp, "MAX_UNPACKED_APPS", 2)
+    apps = clientapp.UnpackedApps(tmp_path)
     bundles = {name: task_bundle({f"{name}.py": b"pass"}) for name in "abc"}
     for name, expected in [("a", "a"), ("b", "ab"), ("a", "ab"), ("c", "ac"), ("b", "bc")]:
         apps.unpack(bundles[name], hashlib.sha256(bundles[name]).hexdigest())

@@ -61,7 +61,7 @@ def test_a_site_never_masks_more_than_its_share_whatever_the_server_requests(tol
     arrays = initial_arrays(task, 1)
     request = Request(phase="secagg", stage="mask", round=2, attempt=1, seed=1, options={"effort": {"site-1": told}})
     worker = Worker(task, training, site)
-    masked = worker._release(worker._decode(request, arrays, None), RULES[Train])
+    masked = worker._releasable_result(worker._decode(request, arrays, None), RULES[Train])
     trained = train(task, arrays, site, training, seed=seeding.derive(1, "site-1"), effort=done)
     expected_P = vector_of(trained.update) / math.sqrt(trained.effort)
     assert trained.effort == pytest.approx(done, abs=0.05)

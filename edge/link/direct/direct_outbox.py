@@ -143,7 +143,7 @@ class DirectOutbox:
     async def load(self) -> None:
         """Resume the replies of an earlier process. One with a damaged file is dropped, so its message is resent."""
         for envelope in self._inbox.replies():
-            reply = self._describe(envelope, self._clearance_for(envelope.head), is_loaded=True)
+            reply = self._reply_with_files(envelope, self._clearance_for(envelope.head), is_loaded=True)
             if all([await asyncio.to_thread(_is_intact, path, digest) for digest, path in reply.paths.items()]):
                 self._start(reply)
             else:
@@ -153,12 +153,12 @@ class DirectOutbox:
     def collect(self, message_id: str) -> None:
         """Start sending the reply to a message, if the spool has one."""
         if message_id not in self._replies and (envelope := self._inbox.reply_to(message_id)) is not None:
-            self._start(self._describe(envelope, self._clearance_for(envelope.head)))
+            self._start(self._reply_with_files(envelope, self._clearance_for(envelope.head)))
 
     def answer_with_error(self, message_id: str, head: bytes, code: int, reason: str) -> None:
         """Send an error reply from the link itself. If the disk is full, it is kept only in memory."""
         envelope, clearance = self._store_error(message_id, head, code, reason)
-        self._start(self._describe(envelope, clearance))
+        self._start(self._reply_with_files(envelope, clearance))
 
     def use(self, stream: Stream | None) -> None:
         """Send all replies on a new stream, or wait for one."""
@@ -193,7 +193,7 @@ class DirectOutbox:
             if reply.task:
                 reply.task.cancel()
 
-    def _describe(self, envelope: link.Envelope, clearance: Clearance, *, is_loaded: bool = False) -> _Reply:
+    def _reply_with_files(self, envelope: link.Envelope, clearance: Clearance, *, is_loaded: bool = False) -> _Reply:
         reply_id, message_id = heads.reply_ids(envelope.head)
         attachment = messages.attachment_digest(envelope.head)
         directory = self._files.directory / "up"
@@ -278,10 +278,9 @@ class DirectOutbox:
 
     async def _send(self, reply: _Reply, *, is_first_attempt: bool) -> bool:
         """Upload a reply's large files and write its envelope to the stream. Return whether the uploads completed."""
-        limits = self._centre.limits
         frame = link.SiteFrame(reply=reply.envelope)
         for digest, path in reply.paths.items():
-            if path.stat().st_size <= limits.inline_bytes():
+            if path.stat().st_size <= self._centre.limits.inline_bytes():
                 frame.reply.files[digest] = path.read_bytes()
                 continue
             is_uploaded = await self._files.send(
@@ -292,20 +291,24 @@ class DirectOutbox:
             )
             if not is_uploaded:
                 return False
+        await self._write_frame(reply, frame, is_first_attempt=is_first_attempt)
+        return True
+
+    async def _write_frame(self, reply: _Reply, frame: link.SiteFrame, *, is_first_attempt: bool) -> None:
+        limits = self._centre.limits
         # The objects in an envelope are small enough to ignore windows and budgets, so a refusal always leaves.
         size_bytes = frame.ByteSize()
         await limits.up.acquire(size_bytes)
         while True:
             await self._stream_opened.wait()
             await reply.clearance.before_sending()
-            if self._stream is not None:
+            if self._stream is not None:  # it may have closed while the permit was checked
                 break
         limits.count(up=size_bytes)
         if is_first_attempt and time.monotonic() < reply.delayed_at:
             reply.delayed_at = time.monotonic() + UNSETTLED_S
         reply.resend.clear()
         self._stream.frames.put_nowait(frame)
-        return True
 
     def _replace_with_error(self, reply: _Reply, reason: str) -> None:
         """Replace a reply. The failure is recorded only if the centre still needs a reply, which it settles next."""

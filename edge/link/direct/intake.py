@@ -124,7 +124,7 @@ class Intake:
             return
         if known := self._messages.get(pending.message_id):
             known.is_orphan = False  # its ServerApp was only slow to reconnect
-        self._replies.collect(pending.message_id)
+        self._replies.collect(pending.message_id)  # an answered message must not run again
         if pending.message_id not in self._messages and pending.message_id not in self._replies.message_ids():
             self._start(pending, envelope, is_in_inbox=False)
 
@@ -209,19 +209,20 @@ class Intake:
                 self._status.set_run(message.pending.run_id, is_busy=False)
 
     async def _handle(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
+        """Take a message from its arrival to its reply. Any failure becomes an error reply."""
         try:
             if is_in_inbox:
-                self._protect(envelope)
+                self._protect_files(envelope)
                 with contextlib.suppress(RefusedError):  # already accepted; this restores the transfer's estimate
                     self._files.admit(pending.head, envelope.object_file.size_bytes, envelope.object_file.digest)
-                self._download(pending, envelope)
+                self._start_downloads(pending, envelope)
             else:
                 refusal = await self._admit(pending, envelope)
                 if refusal:
                     self._answer_with_error(pending, messages.REFUSED, refusal)
                     return
             self._messages[pending.message_id].is_in_inbox = True
-            await self._supervise(pending)
+            await self._await_reply(pending)
         except (_FailedError, InvalidStudyError, DamagedError) as err:
             self._fail(pending, err.message)
         except (StorageError, OSError) as err:  # the details have local paths, so only the owner gets them
@@ -241,7 +242,7 @@ class Intake:
             try:
                 try:
                     await self._prepare(pending, envelope)
-                except DamagedError:
+                except DamagedError:  # a RefusedError, but not the owner's refusal
                     raise
                 except RefusedError as err:
                     return await self._policy.refuse(pending, err)
@@ -253,21 +254,27 @@ class Intake:
                 return ""
 
     async def _prepare(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
+        """Check a message against the owner's limits, fetch what its task needs, and put it into the inbox."""
         if envelope.object_file.digest and not DIGEST.fullmatch(envelope.object_file.digest):
             raise _FailedError("the name of the message's object file is not a SHA-256 digest")
-        self._protect(envelope)
+        self._protect_files(envelope)
         await self._policy.check(pending, envelope.object_file)
-        self._download(pending, envelope)
-        digest = await self._store_run(pending)
-        if not self._inbox.has_app(digest):
-            self._inbox.store_app(digest, await self._download_app(pending, digest))
-        is_resumed = self._take_over(self._messages[pending.message_id])
+        self._start_downloads(pending, envelope)  # before the round trips, so that they overlap
+        app_digest = await self._store_run(pending)
+        if not self._inbox.has_app(app_digest):
+            bundle = await self._download_app(pending, app_digest)
+            self._inbox.store_app(app_digest, bundle)
+        is_resumed = self._take_over_resumed_run(self._messages[pending.message_id])
         self._inbox.put(envelope, is_next=is_resumed)
-        datagrams.send(self._runner, {"inbox": pending.message_id})
+        self._wake_runner(pending.message_id)
+
+    def _wake_runner(self, message_id: str) -> None:
+        """Notify the runner, and have it started if it was stopped for being idle."""
+        datagrams.send(self._runner, {"inbox": message_id})
         if _standby.marker(self._status.home, _standby.RUNNER).exists():
             _standby.notify(self._status.home)
 
-    def _take_over(self, message: _Message) -> bool:
+    def _take_over_resumed_run(self, message: _Message) -> bool:
         """Interrupt the messages that a resumed run has sent under an earlier id. Return whether a task continues.
 
         This only decides what keeps running. The runner decides whether a stored reply answers the new message.
@@ -288,14 +295,14 @@ class Intake:
             is_continuing = is_continuing or earlier_id in self._messages
         return is_continuing
 
-    def _protect(self, envelope: link.Envelope) -> None:
+    def _protect_files(self, envelope: link.Envelope) -> None:
         digests = [*_required_digests(envelope), envelope.prefetch.digest]
         base = base_digest(envelope.head)
         if base and not (self._status.home._bases / base).is_dir():  # its download can outlast a message
             digests.append(base)
         self._files.protect(filter(None, digests))
 
-    def _download(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
+    def _start_downloads(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
         """Move the envelope's inline files into the cache, and start downloading its other files."""
         required = _required_digests(envelope)
         ahead = envelope.prefetch
@@ -339,7 +346,7 @@ class Intake:
             raise RefusedError(f"the received app is {actual}, but the run names {digest}")
         return bundle
 
-    async def _supervise(self, pending: fleet.PendingMessage) -> None:
+    async def _await_reply(self, pending: fleet.PendingMessage) -> None:
         """Wait for the runner's reply, in case its notification is lost. ``collect`` cancels this task."""
         down_s = 0.0
         while down_s < RUNNER_DOWN_S:

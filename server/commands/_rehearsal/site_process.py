@@ -48,7 +48,7 @@ from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, OrderOu
 class _RaisingWorker(Worker):
     """Does not redact an error, because the data is the user's own."""
 
-    def _failure(self, request: Request, err: Exception, job: WorkerJob | None) -> NoReturn:
+    def failure_of(self, request: Request, err: Exception, job: WorkerJob | None) -> NoReturn:
         raise err
 
 
