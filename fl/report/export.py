@@ -24,7 +24,7 @@ from fl.report.analysis import AnalysisResult, _labels, analysis_tables
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
-from fl.report.render import _figures, plot, view
+from fl.report.render import _figures, drawing, plot, view
 from fl.report.summary import RunSummary
 from fl.runfile._labels import LabelsSection
 from fl.system._json_types import to_json_types
@@ -80,7 +80,7 @@ def write_files(
     elif facts.kind.has_result:
         figures = RESULT_FORMATS[facts.kind].figures(facts.result) if facts.result else {}
         makers["csv"].append(("-result", lambda _: table_csv(("figure", "value"), figures.items(), is_exact=True)))
-        makers["png"] = [("", lambda _: plot._draw_figures(facts, figures))]
+        makers["png"] = [("", lambda _: plot.draw_numbers(facts, figures))]
     elif facts.summary.evidence:
         for kind, files_of_kind in _evidence_files(facts.summary).items():
             makers.setdefault(kind, []).extend(files_of_kind)
@@ -95,7 +95,7 @@ def write_files(
         )
     assert file is None or len(formats) == 1
     if any(makers[name] for name in formats if name in _figures.FORMATS):
-        plot.require_matplotlib()
+        drawing.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
         path = file or directory / f"report.{name}"
@@ -256,7 +256,7 @@ def _write_evidence(name: str, summary: RunSummary, directory: Path) -> None:
 
 def _write_folder(page: str, files: _Files, directory: Path) -> None:
     if "svg" in files:
-        plot.require_matplotlib()
+        drawing.require_matplotlib()
     _make_directory(directory)
     write_atomic(directory / "report.html", page)
     for kind, makers in files.items():

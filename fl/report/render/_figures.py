@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import textwrap
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -11,6 +10,7 @@ from fl.config.names import printable
 from fl.report.analysis import analysis_charts
 from fl.report.analysis._labels import Names, Row
 from fl.report.facts import Format
+from fl.report.render import drawing
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -24,15 +24,6 @@ COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#000000")
 """From Okabe and Ito's palette for colour-blind readers."""
 
 DASHES: Any = ("-", (0, (4, 1.2)), (0, (1, 1)), "-.", (0, (8, 1.5)), (0, (3, 1, 1, 1, 1, 1)))
-SETTINGS: Any = {
-    "text.parse_math": False,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "font.size": 8,
-    "pdf.fonttype": 42,  # journals refuse Type 3 fonts
-    "svg.fonttype": "none",
-    "svg.hashsalt": "fedfleet",
-}
 
 
 def names(found: Row) -> list[str]:
@@ -54,17 +45,13 @@ def draw(found: Row, name: str, kind: Format) -> bytes:
 
 def saved(fill: Callable[[Figure, bool], None], title: str, kind: Format) -> bytes:
     """Return the file of a figure. Only a PNG file has the title, which ``fill`` then leaves room for."""
-    import matplotlib
-    from matplotlib.figure import Figure
 
-    undated: dict[str, Any] = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}
-    with matplotlib.rc_context(SETTINGS):
-        figure, content = Figure(dpi=200), io.BytesIO()
+    def fill_with_title(figure: Figure) -> None:
         fill(figure, kind == "png")
         if kind == "png":
             figure.suptitle(shorten(title, 85), fontweight="bold")
-        figure.savefig(content, format=kind, metadata={"Title": printable(title), **undated.get(kind, {})})
-    return content.getvalue()
+
+    return drawing.render(fill_with_title, kind, title=title, dpi=200)
 
 
 def shorten(text: str, limit: int) -> str:
