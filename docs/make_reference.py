@@ -29,6 +29,7 @@ from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
 from fl._notify.site_settings import NotifySettings
+from fl.causes import Cause
 from fl.commands import tree
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
@@ -62,7 +63,11 @@ FIELDS: Mapping[str, str] = {
     "base": "SHA-256 of the frozen tensors, which stay at the sites",
     "base_bytes": "size of the frozen tensors",
     "because": "why the round closed",
-    "cause": "what a run waits for: `training_window`, `approval`, `sites` or `replay`",
+    "cause": "in `run_suspended` and `run_waiting`, what the run waits for; otherwise the typed cause of the "
+    "reason, such as `disk_full` or `deadline`, or null. Lines of earlier releases lack it",
+    "causes": "the typed causes of those `reasons` that have one",
+    "studies": "the ID of the study that waits at each pending site",
+    "study": "the ID of the study that awaits the site owner's approval",
     "clipped": "number of update elements that were clipped at `secagg.clip`",
     "evaluation_rows": "examples on which the survivors have evaluated the previous round's model",
     "failed_evaluations": "number of survivors whose task failed in that evaluation",
@@ -416,7 +421,7 @@ def _type(hint: Any) -> str:
         return f"list of {_type(arguments[0])}"
     if origin in (dict, Mapping):
         return f"{_type(arguments[1])}, by name"
-    return WORDS[hint]
+    return WORDS[str if hint is Cause else hint]
 
 
 # ---- scenarios ----

@@ -20,12 +20,12 @@ from edge.datasets import Dataset
 from edge.egress import _pause, ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
+from fl.causes import Cause
 from fl.config._project import manifest, script
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import MAX_PROBE_INTERVAL_S
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
@@ -89,8 +89,9 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         if policy.apps.confinement != "off":
             datasets.check_separate(home, site, dataset)
     if _is_closed_by_upgrade(home, policy, request, dataset):
-        reason = with_cause(closed_policy.WAITS, Cause.OWNER)
-        raise NotNowError(reason, until_s=time.time() + MAX_PROBE_INTERVAL_S, code="policy_closed")
+        raise NotNowError(
+            closed_policy.WAITS, until_s=time.time() + MAX_PROBE_INTERVAL_S, code="policy_closed", cause=Cause.OWNER
+        )
     return _decide(home, policy, request, dataset, is_repeat=False)
 
 

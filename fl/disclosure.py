@@ -28,9 +28,10 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path, PurePath
 
-from fl.errors import FaultError, FLError
+from fl.causes import Cause, Reason, site_cause
+from fl.errors import FaultError, FLError, NotNowError, RefusedError, StorageError, cause_of
 from fl.system._bundle_source import BundleSource, causes_of
-from fl.system._file_errors import paths_in
+from fl.system._file_errors import lacks_space, paths_in
 from fl.system.standalone import fedfleet_refusals
 
 log = logging.getLogger(__name__)
@@ -82,9 +83,26 @@ class _CollectingHandler(logging.Handler):
 
 
 def public(err: BaseException) -> str:
-    """Return one line about an error that is safe to send to the centre. A fault's has the wording of its cause."""
+    """Return one line about an error that is safe to send to the centre. A fault's says that it is one."""
     text = _public_text(err)
     return f"the result would be wrong: {text}" if isinstance(err, FaultError) else text
+
+
+def public_cause(err: BaseException) -> Cause | None:
+    """Return the cause that accompanies an error's public text to the centre."""
+    if isinstance(err, StorageError) and lacks_space(err):
+        return Cause.DISK_FULL
+    return site_cause(cause_of(err))
+
+
+def reason_for(err: BaseException, text: str) -> Reason:
+    """Return the reason of an error reply: a text that may leave the site, with the error's public facts."""
+    return Reason(
+        text,
+        public_cause(err),
+        until_s=err.until_s if isinstance(err, NotNowError) else None,
+        study=err.study if isinstance(err, RefusedError) else "",
+    )
 
 
 def _public_text(err: BaseException) -> str:

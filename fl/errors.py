@@ -31,6 +31,8 @@ import functools
 import re
 from typing import Any, ClassVar, Literal
 
+from fl.causes import Cause
+
 
 class FLError(Exception):
     """Base class of fedfleet's errors: one lower-case line with the value and location at fault, no full stop.
@@ -43,6 +45,8 @@ class FLError(Exception):
             itself is safe. See ``fl.disclosure``.
         code: A stable name for the cause, such as ``unknown_key``, if the class has several causes.
         key: The dotted configuration key at fault, or the key of the policy that refused.
+        cause: Set if a run, the scheduler or a report treats this error specially. Unlike ``code``, it travels with
+            the message; see ``fl.causes``.
     """
 
     exit_status: ClassVar[int] = 1
@@ -50,6 +54,7 @@ class FLError(Exception):
     """Whether all messages of this class may leave a site unchanged."""
     public: str | None = None
     key: str | None = None
+    cause: Cause | None = None
 
     def __init__(
         self,
@@ -59,6 +64,7 @@ class FLError(Exception):
         public: str | Literal[True] | None = None,
         code: str | None = None,
         key: str | None = None,
+        cause: Cause | None = None,
     ) -> None:
         super().__init__(message)
         self.message = message
@@ -69,6 +75,8 @@ class FLError(Exception):
             self.code = code
         if key:
             self.key = key
+        if cause:
+            self.cause = cause
 
     @functools.cached_property
     def code(self) -> str:
@@ -101,6 +109,11 @@ def _restore(cls: type[FLError], args: tuple[object, ...]) -> FLError:
     return cls.__new__(cls, *args)
 
 
+def cause_of(err: BaseException) -> Cause | None:
+    """Return the cause that an exception states, if it is one of fedfleet's errors."""
+    return err.cause if isinstance(err, FLError) else None
+
+
 class InputError(FLError):
     """Invalid input; nothing was started or changed."""
 
@@ -115,6 +128,8 @@ class RefusedError(InputError):
     """The centre, a site or its owner's policy refused a request. The requester receives the reason."""
 
     is_public = True
+    study = ""
+    """The ID of the study that waits for its owner, or that the owner has refused."""
 
 
 class NotNowError(RefusedError):
@@ -125,11 +140,23 @@ class NotNowError(RefusedError):
         until_s: The Unix time, by the site's clock, from which it is allowed; ``None`` if there is no such time.
         code: As for ``FLError``.
         key: The key of the policy that refused.
+        cause: As for ``FLError``.
+        study: The ID of the study that waits for its owner.
     """
 
-    def __init__(self, message: str, *, until_s: float | None, code: str | None = None, key: str | None = None) -> None:
-        super().__init__(message, code=code, key=key)
+    def __init__(
+        self,
+        message: str,
+        *,
+        until_s: float | None,
+        code: str | None = None,
+        key: str | None = None,
+        cause: Cause | None = None,
+        study: str = "",
+    ) -> None:
+        super().__init__(message, code=code, key=key, cause=cause)
         self.until_s = until_s
+        self.study = study
 
 
 class TaskError(InputError):
@@ -141,6 +168,8 @@ class FaultError(TaskError):
 
     A fault that depends on records is raised by ``fl.data.data_warnings.refuse``.
     """
+
+    cause = Cause.FAULT
 
 
 class JournalError(InputError):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fl.system.files import Lock
 
-REVISION = "0018"
+REVISION = "0019"
 """The latest schema revision in ``server/store/migrations/versions``."""
 
 

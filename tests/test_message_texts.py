@@ -1,4 +1,4 @@
-"""No code branches on the wording of fedfleet's own messages; see ``fl.protocol._causes``.
+"""No code branches on the wording of fedfleet's own messages; see ``fl.causes``.
 
 The search is a heuristic. It finds a literal, a constant or a pattern that is applied to a value with a message's name.
 """
@@ -65,11 +65,11 @@ def test_no_code_reads_the_wording_of_our_messages():
     found = {}
     for package in ("fl", "edge", "server", "simulations"):
         for path in (ROOT / package).rglob("*"):
-            if path.suffix in (".py", ".html") and path.name != "_causes.py":
+            if path.suffix in (".py", ".html") and path.name != "tags.py":
                 name = path.relative_to(ROOT).as_posix()
                 if len(lines := branches(path.read_text())) > EXEMPT.get(name, 0):
                     found[name] = lines
-    assert not found, "use has_cause, an error's code or detail_of, or update EXEMPT"
+    assert not found, "use a Cause, an error's code or detail_of, or update EXEMPT"
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,12 @@ from edge.approvals._coverage import Need
 from edge.approvals._records import Notes, Standing
 from edge.approvals.scope import Scope, task_settings
 from edge.approvals.store import Entry, StoreFullError
+from fl.causes import Cause
 from fl.config import to_dict
 from fl.data import _row_rule
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PENDING, UNMASKED_RESULTS, probe_interval_s
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.registry.columns import columns_of
@@ -105,7 +105,9 @@ def decide(
     state = entry.state(now_s)
     if entry.decision and state in ("rejected", "revoked"):
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
-        raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
+        refusal = RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
+        refusal.study = entry.id
+        raise refusal
     if entry.decision and state == "approved":
         return Approval(
             id=entry.id,
@@ -120,13 +122,15 @@ def decide(
         again = ", whose approval has expired" if entry.decision else ""
         if is_exceeded:
             again = ", whose approval must be confirmed"
-        causes = [UNMASKED_RESULTS] if _gaps.UNMASKED in need.items and not entry.decision else []
+        is_unmasked = _gaps.UNMASKED in need.items and not entry.decision
+        causes = [UNMASKED_RESULTS] if is_unmasked else []
         if undeclared:
             causes.append(_selections.explain(undeclared))
         why = f": {'; '.join(causes)}" if causes else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
-        reason = with_cause(f"{PENDING} of study {entry.id}{again}{why}", Cause.APPROVAL)
-        raise NotNowError(reason, until_s=retry_s, code="approval_pending")
+        reason = f"{PENDING} of study {entry.id}{again}{why}"
+        cause = Cause.UNMASKED if is_unmasked else Cause.APPROVAL
+        raise NotNowError(reason, until_s=retry_s, code="approval_pending", cause=cause, study=entry.id)
     return Approval(id=entry.id, is_approved=False, digest=entry.scope.digest)
 
 

@@ -34,8 +34,8 @@ from fl.link import keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link.chunks import stub_of
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol import handshake
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.revocation import METADATA as REVOKED
+from fl.protocol.tags import Tag, has_tag
 from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -292,7 +292,7 @@ class Channel:
         )
         sent_s = time.time()
         try:
-            metadata = ((waits._DUPLICATE_KEY, "1"),) if has_cause(self.refused, Cause.DUPLICATE) else None
+            metadata = ((waits._DUPLICATE_KEY, "1"),) if has_tag(self.refused, Tag.DUPLICATE) else None
             hello = await stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
         except BaseException:
             await channel.close()

@@ -28,6 +28,7 @@ from edge.connection.centre import STALLED_S, CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.connection.limits import Bucket
 from edge.spool import datagrams
+from fl.causes import Cause, Reason
 from fl.console import human_bytes
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import deadlines, messages
@@ -45,7 +46,6 @@ from fl.link.files import (
     reuse,
     size_of,
 )
-from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space, writing
 from fl.system._hashes import FILE_DIGEST, algorithm_of
 from fl.system.digests import _content_digest, is_intact
@@ -141,7 +141,7 @@ class Files:
             self._evict(path, max_cached=1)
         if (free := shutil.disk_usage(self.directory).free) < needed:
             reason = f"the round needs {human_bytes(needed)} of disk, and {human_bytes(free)} are free"
-            raise RefusedError(with_cause(reason, Cause.DISK_FULL))
+            raise RefusedError(reason, cause=Cause.DISK_FULL)
         self._centre.limits.check_transfer(down_bytes, reply_bytes, due_s)
         self._sizes = sizes
 
@@ -215,10 +215,12 @@ class Files:
             log.info("stopped prefetching the model %s: %s", digest[:16], err.message)
             return
         log.warning("cannot download the model %s: %s", digest[:16], err.message)
-        reason = "the site cannot store it; see the site's log" if isinstance(err, StorageError) else err.message
+        reason = Reason(
+            "the site cannot store it; see the site's log" if isinstance(err, StorageError) else err.message
+        )
         if lacks_space(err):
-            reason = with_cause("it cannot be written to the site's disk", Cause.DISK_FULL)
-        datagrams.send(self._runner, {"missing": digest, "reason": reason})
+            reason = Reason("it cannot be written to the site's disk", Cause.DISK_FULL)
+        datagrams.send(self._runner, {"missing": digest, "reason": reason.text, **reason.details()})
 
     async def _fetch_whole(self, path: Path, digest: str) -> None:
         file = await asyncio.to_thread(PartialFile, path, digest)

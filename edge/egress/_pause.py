@@ -13,6 +13,7 @@ from edge.egress import _withheld
 from edge.egress.entries import _text, describe_owner
 from edge.egress.log import open_log
 from edge.home import Home
+from fl.causes import Cause
 from fl.errors import NotNowError, StorageError
 from fl.protocol.approval import probe_interval_s
 from fl.system._file_errors import writing
@@ -64,7 +65,7 @@ def check(home: Home) -> None:
     began_s = since_s(home)
     if began_s is not None:
         now_s = time.time()
-        raise NotNowError(REASON, until_s=now_s + probe_interval_s(now_s - began_s), code=CODE)
+        raise NotNowError(REASON, until_s=now_s + probe_interval_s(now_s - began_s), code=CODE, cause=Cause.OWNER)
 
 
 def pause(home: Home, reason: str = "", *, by: str = "") -> bool:

@@ -23,9 +23,9 @@ from edge.egress.entries import describe_owner, record_policy
 from edge.egress.log import ACCEPT, Log, open_log, read_head
 from edge.egress.state import Head, Summary
 from edge.home import Home
+from fl.causes import Cause
 from fl.errors import ConfigError, NotNowError
 from fl.link import marks
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import probe_interval_s
 
 logger = logging.getLogger(__name__)
@@ -112,7 +112,7 @@ def _not_now(head: Head, reason: str, code: str) -> NotNowError:
     """A repeated refusal is not logged, so the age of the last entry serves as the time waited."""
     now_s = time.time()
     until_s = now_s + probe_interval_s(now_s - head.mtime_ns / 1e9)
-    return NotNowError(with_cause(reason, Cause.OWNER), until_s=until_s, code=code)
+    return NotNowError(reason, until_s=until_s, code=code, cause=Cause.OWNER)
 
 
 def rollback(home: Home) -> Rollback | None:

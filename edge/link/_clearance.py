@@ -17,10 +17,10 @@ from edge.home import Home, SiteFile
 from edge.spool import _kept_replies
 from edge.status import _work_directories
 from fl import disclosure
+from fl.causes import Reason
 from fl.errors import InputError, NotNowError, StorageError
 from fl.flower.wire import heads, messages
 from fl.flower.wire.task import ids_of
-from fl.protocol._causes import with_retry_time
 
 if TYPE_CHECKING:
     from edge._permits.permit import Permit, Verdict
@@ -75,14 +75,14 @@ class Clearance:
             await asyncio.sleep(POLL_S)  # until ``supervise`` cancels the upload
         self.has_begun = True
 
-    async def supervise(self, upload: Callable[[], Coroutine[Any, Any, None]]) -> str:
-        """Run an upload, and return an empty string when it ends, or the refusal that must replace its reply.
+    async def supervise(self, upload: Callable[[], Coroutine[Any, Any, None]]) -> Reason | None:
+        """Run an upload, and return ``None`` when it ends, or the refusal that must replace its reply.
 
         While an owner's file is invalid, the upload is cancelled. It is started again afterwards.
         """
         if self._is_own_error:
             await upload()
-            return ""
+            return None
         while verdict := await self._while_allowed(asyncio.create_task(upload())):
             if verdict.obstacle:
                 log.warning("a reply waits: %s", verdict.obstacle)
@@ -91,7 +91,7 @@ class Clearance:
                 verdict = await self._verdict()
             if verdict.refusal:
                 return await asyncio.to_thread(self._log_refusal, verdict.refusal)
-        return ""
+        return None
 
     def close(self) -> None:
         """End the upload and delete the permit. Delete the reply first, or a crash would log it as withheld."""
@@ -128,7 +128,7 @@ class Clearance:
             return Verdict(refusal=NotNowError(UNPERMITTED, until_s=time.time() + POLL_S))
         return self._permit.check(self._home, self._site)
 
-    def _log_refusal(self, refusal: InputError) -> str:
+    def _log_refusal(self, refusal: InputError) -> Reason:
         reason = disclosure.public(refusal)
         log.warning("a reply is held back: %s", reason)
         _, run_id = ids_of(self._head)
@@ -138,8 +138,8 @@ class Clearance:
             withheld.log_refusal(reason)
         except StorageError as err:
             log.warning("%s", err.message)
-            return UNLOGGED
-        return with_retry_time(reason, refusal.until_s if isinstance(refusal, NotNowError) else None)
+            return Reason(UNLOGGED)
+        return disclosure.reason_for(refusal, reason)
 
 
 async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Collection[str]]) -> None:

@@ -12,9 +12,10 @@ from edge.connection.files import Files
 from edge.egress import _pause
 from edge.link.status import Status
 from edge.request import SiteRequest
+from fl.causes import Reason
 from fl.errors import NotNowError, RefusedError
 from fl.flower.wire import fleet
-from fl.flower.wire.messages import type_of, with_retry_time
+from fl.flower.wire.messages import type_of
 from fl.link import link_pb2 as link
 from fl.protocol.study import Study
 
@@ -47,7 +48,7 @@ class PolicyCheck:
         limits.check_new_work()
         self._files.admit(pending.head, object_file.size_bytes, object_file.digest)
 
-    async def refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> str:
+    async def refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> Reason:
         """Record a refusal in the status and the egress log, and return the reason for the error reply.
 
         Raises:
@@ -70,7 +71,7 @@ class PolicyCheck:
             bytes_sent=len(reason.encode()),
             refusal=refusal.message,
         )
-        return with_retry_time(reason, until_s)
+        return Reason(reason, refusal.cause, until_s=until_s)
 
     async def get_run(self, pending: fleet.PendingMessage) -> Response:
         """Return the centre's final response to ``get-run`` for a message's run; a successful one is cached.

@@ -37,6 +37,7 @@ from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from edge.status import probe
 from fl import console
+from fl.causes import Reason
 from fl.errors import FLError
 from fl.policy.reloading import PolicyFile
 from fl.system import _liveness, memory
@@ -244,4 +245,4 @@ def _handle_notifications(
         if isinstance(message_id := notification.get("reply"), str):
             exchange.intake.collect(message_id)
         if isinstance(message_id := notification.get("abandoned"), str):
-            exchange.intake.abandon(message_id, str(notification.get("reason")))
+            exchange.intake.abandon(message_id, Reason.from_site(str(notification.get("reason")), notification))

@@ -35,8 +35,8 @@ from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteRepo
 from fl.link.serving_report import ServedModel
 from fl.policy import loss
 from fl.policy.site_tables import MIB
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol._room import AWAITED
+from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.system import disk
 from fl.system._clock import Jumps
 from fl.system.files import write_atomic
@@ -57,7 +57,7 @@ RUN_LINGER_S = 30.0
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
-_NO_SPACE = with_cause(f"{waits._SPACE}the disk of the state directory is full", Cause.AWAITS_SPACE)
+_NO_SPACE = with_tag(f"{waits._SPACE}the disk of the state directory is full", Tag.AWAITS_SPACE)
 URGENT_KEYS = (
     "state",
     "waits_for",
@@ -210,9 +210,9 @@ class Status:
         if channel.centre_problem:
             return f"an upgrade of the centre: {channel.centre_problem}"
         if channel.refused:
-            return with_cause(f"the centre to accept this site: {channel.refused}", Cause.AWAITS_CENTRE)
+            return with_tag(f"the centre to accept this site: {channel.refused}", Tag.AWAITS_CENTRE)
         if channel.wait_reason:
-            return with_cause(f"the centre: {channel.wait_reason}", Cause.AWAITS_CENTRE)
+            return with_tag(f"the centre: {channel.wait_reason}", Tag.AWAITS_CENTRE)
         if disk._is_full(self.home.path):
             return _NO_SPACE
         if data := mount_record.read(self.home).waits_for(private=private):
@@ -224,11 +224,11 @@ class Status:
         closed = _pause.REASON if _pause.since_s(self.home) else ledger_guard.wait_reason(self.home)
         closed = closed or self.centre.limits.closed()
         if closed:
-            return with_cause(f"the owner's limits: {closed}", Cause.AWAITS_LIMITS)
+            return with_tag(f"the owner's limits: {closed}", Tag.AWAITS_LIMITS)
         if self.outbox.delayed:
-            return with_cause(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Cause.AWAITS_UPLOAD)
+            return with_tag(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Tag.AWAITS_UPLOAD)
         if time.time() - self.node_seen_s > 60:
-            return with_cause("the SuperNode to call", Cause.AWAITS_SUPERNODE)
+            return with_tag("the SuperNode to call", Tag.AWAITS_SUPERNODE)
         pod = _pending_pod.read(self.home)
         awaited = pod.by_task or pod.by_reservation
         if private and awaited in AWAITED:  # the centre shows this with the run, because the site itself is healthy
@@ -363,7 +363,7 @@ class Status:
                     self.node_seen_s = min(time.time(), self.node_seen_s + max(0.0, jump_s))
                 before = ""  # write and report now; the centre's reply corrects the clock offset
             status, outbox = self.as_dict(), self.outbox
-            if was_full != has_cause(status["waits_for"], Cause.AWAITS_SPACE):
+            if was_full != has_tag(status["waits_for"], Tag.AWAITS_SPACE):
                 was_full = not was_full
                 log.warning(f"waiting for {_NO_SPACE}" if was_full else "the state directory has space again")
             news = [outbox.delayed, outbox.given_up]
@@ -383,7 +383,7 @@ class Status:
         """Report to the centre after each change and every minute, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                has_duplicate = has_cause(self.centre.channel.message, Cause.DUPLICATE)
+                has_duplicate = has_tag(self.centre.channel.message, Tag.DUPLICATE)
                 async with asyncio.timeout(_DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S):
                     await self._changed.wait()
             self._changed.clear()

@@ -32,6 +32,7 @@ from edge.runner.task_state import TaskState
 from edge.runner.task_storage import TaskStorage
 from edge.spool import _kept_replies, datagrams
 from fl import disclosure
+from fl.causes import Reason
 from fl.errors import InputError, NotNowError, StorageError
 from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
@@ -129,9 +130,11 @@ class Answerer:
         try:
             admitted = self._admit(task, permit)
         except AppError as err:
-            return self._answer_error(task, messages.INVALID, str(err))
+            return self._answer_error(task, messages.INVALID, Reason(str(err), err.cause))
         except DownloadError as err:
-            return self._answer_error(task, messages.UNAVAILABLE, f"the message could not be received: {err}")
+            return self._answer_error(
+                task, messages.UNAVAILABLE, Reason(f"the message could not be received: {err}", err.cause)
+            )
         except InputError as err:
             return self._refuse(task, record, err)
 
@@ -245,13 +248,17 @@ class Answerer:
                 with self.timer.downloading():
                     self._notifications.await_file(task.message_id, digest, model, while_downloading)
             except DownloadError as err:
-                return self._answer_error(task, messages.UNAVAILABLE, f"the model could not be downloaded: {err}")
+                return self._answer_error(
+                    task, messages.UNAVAILABLE, Reason(f"the model could not be downloaded: {err}", err.cause)
+                )
         if base := admitted.storage.needed_base():
             try:
                 with self.timer.downloading():
                     self._bases.provide(base, task.message_id, admitted.site_state, while_downloading)
             except DownloadError as err:  # not UNAVAILABLE, which would make the centre send it again at once
-                return self._answer_error(task, messages.CRASHED, f"the base model could not be received: {err}")
+                return self._answer_error(
+                    task, messages.CRASHED, Reason(f"the base model could not be received: {err}", err.cause)
+                )
         return ""
 
     def _execute(self, admitted: _Admitted, changes: ChangeCheck, watch: Watch) -> TaskOutcome:
@@ -352,13 +359,15 @@ class Answerer:
             state.commit(self._answered, record.release)
         except StorageError as err:
             failure, detail = f"the site cannot store context.state: {disclosure.public(err)}", err.message
+            cause = disclosure.public_cause(err)
         except ValueError:
             failure, detail = "the app's process wrote an invalid context", ""
+            cause = None
         else:
             self.is_state_stored = True
             return outcome
         self._answered.unlink()  # frees the space for the error reply
-        return dataclasses.replace(outcome, failure=failure, detail=detail)
+        return dataclasses.replace(outcome, failure=failure, detail=detail, cause=cause)
 
     def _conclude(self, task: Task, outcome: TaskOutcome, record: EgressRecord) -> str:
         """Accept the app's reply, or replace it with an error reply, and return a summary for the log."""
@@ -369,7 +378,7 @@ class Answerer:
             notification = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}
             datagrams.send(self._home.link_socket, notification)
         if outcome.failure:
-            clientapp.write_error(self._answered, task, messages.CRASHED, outcome.failure)
+            clientapp.write_error(self._answered, task, messages.CRASHED, Reason(outcome.failure, outcome.cause))
             return f"answered with an error: {full_error}"
         summary = f"answered with {outcome.raised}" if outcome.raised else "answered"
         return f"{summary} by app {task.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
@@ -391,11 +400,12 @@ class Answerer:
         """Release the task's run, have the link count the refusal in the site's status, and write the error reply."""
         self._kept_runs.refuse(task.run_id)
         until_s = err.until_s if isinstance(err, NotNowError) else None
-        record.refusal = disclosure.public(err) if until_s else disclosure.redact_error(err)
-        news = {"pending": True} if record.is_pending else {"refused": record.refusal[:MAX_FAILURE_CHARS]}
+        text = disclosure.public(err) if until_s else disclosure.redact_error(err)
+        record.refusal = disclosure.reason_for(err, text)
+        news = {"pending": True} if record.is_pending else {"refused": text[:MAX_FAILURE_CHARS]}
         datagrams.send(self._home.link_socket, {**news, "run": task.run_id, "until_s": until_s})
-        return self._answer_error(task, messages.REFUSED, messages.with_retry_time(record.refusal, until_s))
+        return self._answer_error(task, messages.REFUSED, record.refusal)
 
-    def _answer_error(self, task: Task, code: int, reason: str) -> str:
+    def _answer_error(self, task: Task, code: int, reason: Reason) -> str:
         clientapp.write_error(self._answered, task, code, reason)
-        return f"answered with an error: {reason}"
+        return f"answered with an error: {reason.text}"

@@ -8,10 +8,10 @@ import os
 import sys
 from pathlib import Path
 
+from fl.causes import Cause
 from fl.config import _import_path
 from fl.config._project import manifest
 from fl.errors import TaskError
-from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
 
 
@@ -36,8 +36,8 @@ def enter_project(directory: Path) -> None:
             sys.path_importer_cache[str(root)] = importlib.machinery.FileFinder(os.devnull)
 
 
-def describe_write_error(err: OSError) -> str:
-    """Return why an app's files cannot be written. The text may leave the site."""
+def describe_write_error(err: OSError) -> tuple[str, Cause | None]:
+    """Return why an app's files cannot be written, and the cause. The text may leave the site."""
     if lacks_space(err):
-        return with_cause(f"cannot write the app's files to the site's disk: {err.strerror}", Cause.DISK_FULL)
-    return f"cannot write the app's files: {err.strerror}"
+        return f"cannot write the app's files to the site's disk: {err.strerror}", Cause.DISK_FULL
+    return f"cannot write the app's files: {err.strerror}", None

@@ -15,10 +15,10 @@ from edge.admission import Admission
 from edge.approvals import _holds, store
 from edge.home import Home
 from edge.request import SiteRequest
+from fl.causes import Cause
 from fl.config.names import printable
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import _REVEALS, PENDING, probe_interval_s
 from fl.secagg.differencing import Exposure
 
@@ -84,4 +84,4 @@ def _postpone(study_id: str, held: _holds.CohortHold) -> NoReturn:
     now_s = time.time()
     reason = f"{PENDING} of study {study_id}: {_REVEALS} {held.exposed}"
     until_s = now_s + probe_interval_s(now_s - held.since_s)
-    raise NotNowError(with_cause(reason, Cause.APPROVAL), until_s=until_s, code="approval_pending")
+    raise NotNowError(reason, until_s=until_s, code="approval_pending", cause=Cause.APPROVAL, study=study_id)

@@ -107,7 +107,8 @@ def _rewrite(path: Path, task: Task, replies: Mapping[str, Reply]) -> None:
     except Exception as err:  # the task wrote these objects, so they may be anything
         raise ValueError("it is malformed") from err
     if original.has_error():
-        message = messages.error_reply(task.message, original.error.code, _without_row_numbers(stored.failure))
+        reason = dataclasses.replace(stored.reason, text=_without_row_numbers(stored.failure))
+        message = messages.error_reply(task.message, original.error.code, reason)
     else:
         message = messages.empty_reply(task.message)
         message.content, message.metadata.group_id = original.content, original.metadata.group_id

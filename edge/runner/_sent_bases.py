@@ -22,10 +22,10 @@ from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.site_state import SWEEP_INTERVAL_S
 from edge.runner.task_state import TaskState
 from edge.spool.inbox import RUN_KEPT_S
+from fl.causes import Cause
 from fl.console import human_bytes
 from fl.errors import ConfigError
 from fl.link.files import size_of
-from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 from fl.tasks.weights._sent_base import archive, link_beside
@@ -90,7 +90,7 @@ class SentBases:
         while (free_bytes := shutil.disk_usage(self._cache.directory).free) < needed_bytes:
             if not others:
                 reason = f"it needs {human_bytes(needed_bytes)} of disk, and {human_bytes(free_bytes)} are free"
-                raise DownloadError(with_cause(reason, Cause.DISK_FULL))
+                raise DownloadError(reason, Cause.DISK_FULL)
             self._remove(others.pop(0))
 
     def _note_use(self, digest: str, state: TaskState | None) -> None:

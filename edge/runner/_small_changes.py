@@ -20,12 +20,12 @@ from edge.home import Home
 from edge.request import SiteRequest
 from edge.runner._data_versions import History
 from edge.runner.task_state import TaskState
+from fl.causes import Cause
 from fl.config._task_specs import AnalysisSpec, spec_of
 from fl.data.tables.words import normalise
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.protocol import operations
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PENDING, probe_interval_s
 from fl.protocol.release import Release
 from fl.worker._update_slot import PREFIX
@@ -184,5 +184,11 @@ class ChangeCheck:
         )
         if hold != known or hold.runs != runs:
             _holds.write(self._home, digest, hold)
-        reason = with_cause(f"{PENDING} of study {self._study_id}", Cause.APPROVAL)  # as for any other pending study
-        raise NotNowError(reason, until_s=now_s + probe_interval_s(now_s - hold.since_s), code="approval_pending")
+        reason = f"{PENDING} of study {self._study_id}"  # as for any other pending study
+        raise NotNowError(
+            reason,
+            until_s=now_s + probe_interval_s(now_s - hold.since_s),
+            code="approval_pending",
+            cause=Cause.APPROVAL,
+            study=self._study_id,
+        )

@@ -6,6 +6,7 @@ helpers, and ``answer`` runs in the task's process, which has no connection to t
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -25,6 +26,7 @@ from flwr.clientapp import ClientApp
 from edge.request import SiteRequest, asked_by
 from edge.runner import _app_directory
 from fl import disclosure
+from fl.causes import CausedError, Reason
 from fl.config._project import manifest
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError, TaskError
@@ -48,6 +50,9 @@ from fl.tasks.runtime._file_changes import metadata_digest
 
 OBJECT = "object/"
 SECAGG_KEY = "secagg-dir"
+_DETAILS = "details"
+"""The entry of an output file with the facts of an error reply; see ``Reason.details``."""
+_MAX_DETAILS_BYTES = 1024
 MAX_FAILURE_REPLY_BYTES = 1 << 20
 MAX_UNPACKED_APPS = 32
 RUN_FILE_APP = "fl.flower.client_app:app"
@@ -86,7 +91,9 @@ class SerialisedReply:
     context: bytes | None
     """The app's updated context; ``None`` if the runner wrote an error reply on its behalf."""
     failure: str
-    """The reason of an error reply, else empty."""
+    """The text of an error reply, else empty."""
+    reason: Reason
+    """That text with its facts."""
     file: str
     """The digest of the reply's attachment; empty if there is none."""
     pieces: Iterator[tuple[str, bytes]]
@@ -103,7 +110,7 @@ class StoredReply:
     """The digest of its attachment, if it has one."""
 
 
-class AppError(Exception):
+class AppError(CausedError):
     """An app cannot be unpacked. The message is safe for the centre, because it describes the bundle or the disk."""
 
 
@@ -128,7 +135,7 @@ def unpack(content: bytes, digest: str, apps: Path) -> App:
         except ValueError as err:
             raise AppError(f"the app cannot be unpacked: {err}") from err
         except OSError as err:
-            raise AppError(_app_directory.describe_write_error(err)) from err
+            raise AppError(*_app_directory.describe_write_error(err)) from err
         finally:
             shutil.rmtree(part, ignore_errors=True)
     write_manifest(content, directory)
@@ -358,11 +365,12 @@ def answer(
             # A private run's pipeline catches every Exception itself, and the other errors may have escaped from one.
             if reference != RUN_FILE_APP and isinstance(err, Exception):
                 error = Error(error.code, with_allowed_location(error.reason or "", err, context))
+            error = messages.make_error(error.code, Reason(error.reason or "", disclosure.public_cause(err)))
             write(Message(error, reply_to=message))
     return "; ".join(errors)
 
 
-def write_error(path: Path, task: Task, code: int, reason: str) -> None:
+def write_error(path: Path, task: Task, code: int, reason: Reason) -> None:
     """Write an error reply on behalf of an app that cannot reply."""
     _write_reply(path, messages.error_reply(task.message, code, reason), None)
 
@@ -398,11 +406,22 @@ def read_reply(path: Path) -> SerialisedReply:
     """
     pieces = task_file.read(path)
     head, tree, context = (data for _, data in itertools.islice(pieces, 3))
-    objects = ((name.removeprefix(OBJECT), data) for name, data in pieces)
     failure = messages.failure_in(head)
+    reason = Reason.from_site(failure, _read_details(path) if failure else {})
+    objects = ((name.removeprefix(OBJECT), data) for name, data in pieces if name != _DETAILS)
     # An error reply inherits the request's group_id, which names the request's attachment.
     file = "" if failure else messages.attachment_digest(head)
-    return SerialisedReply(head, tree, context or None, failure, file, objects)
+    return SerialisedReply(head, tree, context or None, failure, reason, file, objects)
+
+
+def _read_details(path: Path) -> dict[str, object]:
+    """Return the unvalidated facts of the error reply in an output file."""
+    with path.open("rb") as file:
+        for name, offset, size_bytes in task_file.index(file):
+            if name == _DETAILS and size_bytes <= _MAX_DETAILS_BYTES:
+                with contextlib.suppress(ValueError, TypeError, RecursionError):  # the task may write anything
+                    return dict(json.loads(os.pread(file.fileno(), size_bytes, offset)))
+    return {}
 
 
 def failure_of(path: Path, *, reads_content: bool) -> str:
@@ -454,6 +473,8 @@ def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
         writer.add("context", messages.context_to_bytes(context) if context else b"")
         for object_id, piece in parts.objects.items():
             writer.add(OBJECT + object_id, piece.deflate())
+    if reply.has_error() and (details := messages.reason_of(reply.error).details()):
+        writer.add(_DETAILS, json.dumps(details).encode())
     writer.finish()
 
 

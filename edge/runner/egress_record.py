@@ -15,10 +15,10 @@ from edge.runner import _reply_texts, clientapp
 from edge.runner._withdrawal import WithdrawnError
 from edge.runner.task_permit import TaskPermit
 from fl import disclosure
+from fl.causes import Reason
 from fl.errors import FLError
 from fl.policy._selections import selections_of
 from fl.privacy.ledger import note_unprotected
-from fl.protocol._causes import study_of
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release
 from fl.tasks import registry
@@ -37,7 +37,7 @@ class EgressRecord:
         self._home = home
         self._site = site
         self._permit = permit
-        self.refusal = ""
+        self.refusal: Reason | None = None
         """Why the runner has refused the task, as the centre is told."""
         self.is_from_app = False
         """Whether the app wrote the reply. The output file cannot show that, because the app controls it."""
@@ -49,7 +49,7 @@ class EgressRecord:
     @property
     def is_pending(self) -> bool:
         """Whether the task was refused because its study waits for the owner's approval."""
-        return is_pending(self.refusal)
+        return self.refusal is not None and is_pending(self.refusal.cause)
 
     def log_reply(self, answered: Path) -> None:
         """Append the reply in an output file to the egress log.
@@ -63,24 +63,25 @@ class EgressRecord:
         release = self.release if self.is_from_app else None
         if self.is_from_app and release is None and not request.is_run_file:
             self._note_unprotected_app()
+        refused = self.refusal or Reason("")
         egress.record(
             self._home,
             request,
             dataset=admission.dataset.name if admission else request.study.dataset,
             release=release,
             bytes_sent=clientapp.size_of(answered, reply),
-            refusal=self.refusal,
+            refusal=refused.text,
             error="" if self.refusal else reply.failure,
             is_from_app=self.is_from_app,
             texts=_reply_texts.read(answered),
             figures=_reply_texts.read_figures(answered),
-            study_id=self._permit.study_id if admission else study_of(self.refusal),
+            study_id=self._permit.study_id if admission else refused.study,
             approval=self._approval(),
             selections=_selections(request),
             is_repeated=self.is_repeated,
             granted=self._granted(),
         )
-        refusal = self.refusal or (release.refusal if release else "")
+        refusal = refused.text or (release.refusal if release else "")
         # A masked update that has left can still be summed, although the site refuses the remaining stages.
         if refusal and (request.job is None or request.job.request.stage in ("agree", "unmask")):
             _withheld.note_open_sums(self._home, refusal, run_id=request.run_id)

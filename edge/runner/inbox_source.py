@@ -20,6 +20,7 @@ from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.outcome import MessageCancelledError
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
+from fl.causes import Reason
 from fl.flower.wire import messages, node_run
 from fl.flower.wire.task import Task, ids_of
 from fl.link import envelope, task_file
@@ -54,7 +55,7 @@ class InboxSource:
         self._message_id = ""
         self._run = b""
         """The centre's serialised description of the current task's run."""
-        self._abandoned: dict[str, str] = {}
+        self._abandoned: dict[str, Reason] = {}
         """The reason for each abandoned message that the link has not removed yet."""
         self._sweep_at = 0.0
 
@@ -174,6 +175,7 @@ class InboxSource:
         with writing(path_of("")):
             path_of("").parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             packed, _ = envelope.pack(reply.head, reply.pieces, path_of)
+            envelope.set_reason(packed, reply.reason)
             attachment = task_file.attachment_path(answered)
             if reply.file and attachment.exists():  # otherwise it was moved before a restart
                 attachment.rename(path_of(reply.file))
@@ -184,7 +186,7 @@ class InboxSource:
         self._inbox.answer(task.message_id, packed)
         datagrams.send(self._home.link_socket, {"reply": task.message_id})
 
-    def abandon(self, task: Task, reason: str) -> None:
+    def abandon(self, task: Task, reason: Reason) -> None:
         """Give up a task whose reply cannot be written or logged. The reason may leave the site.
 
         The link sends an error reply from memory, and the message is not executed again.
@@ -193,4 +195,5 @@ class InboxSource:
         self._report_abandoned(task.message_id)
 
     def _report_abandoned(self, message_id: str) -> None:
-        datagrams.send(self._home.link_socket, {"abandoned": message_id, "reason": self._abandoned[message_id]})
+        reason = self._abandoned[message_id]
+        datagrams.send(self._home.link_socket, {"abandoned": message_id, "reason": reason.text, **reason.details()})

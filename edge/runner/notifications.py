@@ -12,6 +12,7 @@ from pathlib import Path
 from edge.home import Home
 from edge.runner._heartbeat import Heartbeat, show_liveness
 from edge.spool import datagrams
+from fl.causes import CausedError, Reason
 from fl.system._file_errors import writing
 
 DOWNLOAD_REQUEST_INTERVAL_S = 2.0
@@ -19,7 +20,7 @@ DOWNLOAD_REQUEST_INTERVAL_S = 2.0
 DOWNLOAD_POLL_S = 0.25
 
 
-class DownloadError(Exception):
+class DownloadError(CausedError):
     """The link cannot download a file of a message. The text may leave the site."""
 
 
@@ -39,7 +40,7 @@ class Notifications:
         """The centre's answers to whether the quiet runs continue, until the runner has read them."""
         self.ended_runs: set[int] = set()
         """Those of them that will not resume by themselves."""
-        self._missing = "", ""
+        self._missing = "", Reason("")
         """The digest of a file that the link failed to download, and the reason."""
 
     def wait(self, timeout_s: float, other: int | None = None) -> None:
@@ -52,7 +53,10 @@ class Notifications:
                 if notification.get("has_ended"):
                     self.ended_runs.add(notification["quiet_run"])
             if "missing" in notification:
-                self._missing = str(notification["missing"]), str(notification.get("reason"))
+                self._missing = (
+                    str(notification["missing"]),
+                    Reason.from_site(str(notification.get("reason")), notification),
+                )
 
     def await_file(self, message_id: str, digest: str, target: Path, check: Callable[[], None]) -> None:
         """Wait until the link has downloaded a message's file, and hard-link it, so that eviction cannot remove it.
@@ -67,7 +71,7 @@ class Notifications:
             DownloadError: If the download has failed.
             StorageError: If the hard link cannot be created.
         """
-        self._missing, ask_at = ("", ""), 0.0
+        self._missing, ask_at = ("", Reason("")), 0.0
         while True:
             with writing(target), contextlib.suppress(FileNotFoundError):
                 os.link(self._home.files / digest, target)
@@ -78,4 +82,4 @@ class Notifications:
             self.wait(DOWNLOAD_POLL_S)
             check()
             if self._missing[0] == digest:
-                raise DownloadError(self._missing[1])
+                raise DownloadError(self._missing[1].text, self._missing[1].cause)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 
+from fl.causes import Cause
 from fl.errors import RefusedError
 
 
@@ -21,6 +22,8 @@ class TaskOutcome:
     used_gpu: bool
     detail: str = ""
     """Details of a failure for the site's owner only, such as the message from Kubernetes."""
+    cause: Cause | None = dataclasses.field(default=None, kw_only=True)
+    """The cause of ``failure``, if it has one."""
     is_out_of_memory: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the task was ended because its container was nearly full."""
     times: Mapping[str, float] = dataclasses.field(default_factory=dict, kw_only=True, hash=False)

@@ -46,15 +46,15 @@ from edge.runner.record import ClaimedTask, ClaimFile
 from edge.runner.site_state import Sweeper
 from edge.runner.task_permit import TaskPermit
 from edge.status import _round_times
+from fl.causes import Cause, Reason
 from fl.errors import StorageError
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
-from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
 
-RESTARTED = with_cause("the site's runner was restarted while it was handling this message", Cause.RESTARTED)
-UNWRITTEN = with_cause("the site cannot write the reply or its egress log entry; see the site's log", Cause.DISK_FULL)
+RESTARTED = Reason("the site's runner was restarted while it was handling this message", Cause.RESTARTED)
+UNWRITTEN = Reason("the site cannot write the reply or its egress log entry; see the site's log", Cause.DISK_FULL)
 _UNSTORED = "the site cannot store the reply or its egress log entry; see the site's log"
 
 
@@ -146,7 +146,7 @@ class Runner:
         work = self._work
         claimed = self._claim_file.read()
         if claimed is not None and self._inbox.resume(claimed.task):
-            self._events.abandoned(claimed.task, RESTARTED)
+            self._events.abandoned(claimed.task, RESTARTED.text)
             try:
                 if not claimed.is_logged or not self._answered.exists():
                     clientapp.write_error(self._answered, claimed.task, messages.CRASHED, RESTARTED)
@@ -175,7 +175,7 @@ class Runner:
             self._events.cancelled(task)
         except StorageError as err:
             summary = f"abandoned: {err.message}"
-            self._inbox.abandon(task, UNWRITTEN if lacks_space(err) else _UNSTORED)
+            self._inbox.abandon(task, UNWRITTEN if lacks_space(err) else Reason(_UNSTORED))
             self._events.abandoned(task, err.message)
         self._heartbeat.begin("")
         took_s = time.monotonic() - began

@@ -15,7 +15,7 @@ from edge.serving.overview import ModelOverview
 from fl.config import names, unknown
 from fl.errors import ConfigError
 from fl.link.serving_report import ServedModel
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.serving.drift import THRESHOLD, WINDOW_ROWS
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
@@ -118,7 +118,7 @@ def _request_acceptance(home: Home, model: ModelOverview, number: int, *, is_run
         ConfigError: If that version does not await it.
     """
     alias = model.served.alias
-    if not has_cause(model.served.reason, Cause.SCHEMA_UNACCEPTED):
+    if not has_tag(model.served.reason, Tag.SCHEMA_UNACCEPTED):
         raise ConfigError(f"no version of {alias} awaits your acceptance", hint=f"fl site model status {alias}")
     if number != model.candidate:
         raise ConfigError(

@@ -14,7 +14,7 @@ import numpy as np
 from fl.aggregation import masked_metrics
 from fl.aggregation._ranges import Ranges
 from fl.arrays import Layout
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.runfile import SecAggSection
 from fl.secagg import _flags
 from fl.secagg.config import RoundConfig
@@ -64,10 +64,10 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
                 f"have a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
             )
         yield (
-            with_cause(
+            with_tag(
                 f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, "
                 f"{effect}; {fix}",
-                Cause.CLIPPED,
+                Tag.CLIPPED,
             )
         )
     if count := side.flags.get(_flags.NORM):

@@ -16,12 +16,12 @@ from fl.aggregation._wait_rule import Obstacle
 from fl.aggregation._window import Window
 from fl.aggregation.approvals import PROBE
 from fl.aggregation.suspension import Suspender
+from fl.causes import Cause, Reason
 from fl.console import human_seconds
 from fl.errors import TooFewSitesError
 from fl.journal.event_log import Journal
 from fl.journal.events import ReplyFailed
 from fl.protocol import _room, revocation
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.port import Failure, Reply
 from fl.system.text import counted
 
@@ -33,7 +33,7 @@ _LOST = ("site_lost", "session_lost", revocation.CODE)
 
 def is_interruption(failure: Failure | ReplyFailed) -> bool:
     """Return whether a request has failed because its site was offline, restarted or lacked room."""
-    return failure.code in _LOST or has_cause(failure.reason, Cause.RESTARTED, Cause.NO_ROOM)
+    return failure.code in _LOST or failure.cause in (Cause.RESTARTED, Cause.NO_ROOM)
 
 
 class Outages:
@@ -59,8 +59,8 @@ class Outages:
         self.interrupted: set[str] = set()
         """The sites whose latest request has ended in an interruption."""
         last = journal.state.last_suspension
-        reasons = last.reasons if last else {}
-        self.lacking_room = {site: reason for site, reason in reasons.items() if has_cause(reason, Cause.NO_ROOM)}
+        reasons = {site: last.reason_of(site) for site in last.causes} if last else {}
+        self.lacking_room = {site: reason for site, reason in reasons.items() if reason.cause is Cause.NO_ROOM}
         """The sites that have postponed a task, with their reasons."""
 
     def note_reply(self, reply: Reply) -> None:
@@ -74,13 +74,13 @@ class Outages:
     def note_room(self, reply: Reply) -> None:
         """Record what any reply, even a late one, says about the room in its site's cluster."""
         failure = reply.failure
-        if failure and has_cause(failure.reason, Cause.NO_ROOM):
+        if failure and failure.cause is Cause.NO_ROOM:
             if self._limit_s is not None:
-                self.lacking_room[reply.site] = failure.reason
+                self.lacking_room[reply.site] = Reason(failure.reason, failure.cause)
         elif reply.site in self.lacking_room and reply.request == PROBE and not (failure and failure.code in _LOST):
             del self.lacking_room[reply.site]
 
-    def absent(self, connected: Collection[str], among: Collection[str] | None) -> dict[str, str]:
+    def absent(self, connected: Collection[str], among: Collection[str] | None) -> dict[str, Reason]:
         """Return the sites that have an outage, with the reasons; only those in ``among``, if that is given."""
         if self._limit_s is None:
             return {}
@@ -89,7 +89,7 @@ class Outages:
             sites.intersection_update(among)
         offline = dict.fromkeys(sites.difference(connected), _room.OFFLINE) if sites else {}
         if offline:
-            offline |= dict.fromkeys(offline.keys() & self._revoked(), revocation.REASON)
+            offline |= dict.fromkeys(offline.keys() & self._revoked(), _room.REVOKED)
         return offline | {site: reason for site, reason in self.lacking_room.items() if site in sites}
 
     def explains(self, sites: Collection[str], connected: Collection[str], needed: int) -> bool:
@@ -113,13 +113,13 @@ class Outages:
             self._num_brief = 0
         return self._timeout.left_s
 
-    def error(self, purpose: str, ready: int, needed: int, absent: Mapping[str, str]) -> TooFewSitesError:
+    def error(self, purpose: str, ready: int, needed: int, absent: Mapping[str, Reason]) -> TooFewSitesError:
         """Return the error of a wait that has reached the limit."""
         assert self._limit_s is not None
         shortage = f"{counted(ready, 'site')} online, {needed} needed, after {human_seconds(self._limit_s)}"
-        message = with_cause(f"{purpose}: {shortage}; {_room.describe(absent)}", Cause.UNAVAILABLE)
+        message = f"{purpose}: {shortage}; {_room.describe(absent)}"
         hint = "when the sites are available, fl run resume; or raise round.outage_wait_s for the next run"
-        return TooFewSitesError(message, hint=hint)
+        return TooFewSitesError(message, hint=hint, cause=Cause.UNAVAILABLE)
 
     def _participants(self) -> set[str]:
         """Return the sites that were selected for a round or are in a sum; none until the run has started."""

@@ -41,11 +41,11 @@ from fl.aggregation._wait_rule import (
 from fl.aggregation._window import Window
 from fl.aggregation.approvals import Approvals, ReportsApprovals
 from fl.aggregation.suspension import ApprovalWait, SitesWait, SuspendableWait, Suspender, WindowWait
+from fl.causes import Cause, Reason
 from fl.errors import TooFewSitesError
 from fl.journal import _reconnecting, events
 from fl.journal.event_log import Journal
 from fl.protocol import _room, revocation
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.hours import WINDOW_CHANGED, Spans, first_overlap_s, next_s
 from fl.protocol.port import (
@@ -144,10 +144,15 @@ class Waiter(abc.ABC):
             return {}
         closed = self.closed().keys()
         absent = set(sites).difference(self.online()) | (closed & sites)
-        reasons = self._outages.lacking_room | {site: self.journal.state.waits[site].reason for site in closed}
+        reasons = {site: reason.text for site, reason in self._outages.lacking_room.items()}
+        reasons |= {site: self.journal.state.waits[site].reason for site in closed}
         if absent:
             reasons |= dict.fromkeys(self._revoked(), revocation.REASON)
-        return {site: reasons.get(site, _room.OFFLINE) for site in sorted(absent)}
+        return {site: reasons.get(site, _room.OFFLINE.text) for site in sorted(absent)}
+
+    def cause_of_lack(self, sites: Collection[str]) -> Cause | None:
+        """Return the cause of a run that fails for lack of these sites: ``UNAVAILABLE`` if one cannot be asked now."""
+        return Cause.UNAVAILABLE if self.unavailable(sites) else None
 
     def have_common_window(self, sites: Collection[str]) -> bool:
         """Return whether the training windows of these sites overlap in the next days, as far as they are known."""
@@ -264,7 +269,7 @@ class Waiter(abc.ABC):
 
     def _absent(
         self, survey: _Survey, needed: int, without: Exclusions, among: Collection[str] | None
-    ) -> dict[str, str]:
+    ) -> dict[str, Reason]:
         """Return the sites in an outage with the reasons, if the run lacks sites and their return would be enough."""
         shortfall = needed - len(survey.ready) - len(survey.opens_s)
         if shortfall <= 0:
@@ -274,7 +279,7 @@ class Waiter(abc.ABC):
             absent.pop(site, None)
         return absent if len(absent) >= shortfall else {}
 
-    def _pause_for_outage(self, survey: _Survey, needed: int, absent: Mapping[str, str], waited_s: float) -> None:
+    def _pause_for_outage(self, survey: _Survey, needed: int, absent: Mapping[str, Reason], waited_s: float) -> None:
         """Suspend the run until enough of the absent sites are back, or sleep until they are worth checking again."""
         left_s = self._outages.left_s()
         may_reconnect = waited_s < SUSPEND_OFFLINE_AFTER_S and not absent.keys() <= self._online_without_room()
@@ -388,7 +393,7 @@ class Waiter(abc.ABC):
             reasons += f"; no approval by {', '.join(survey.pending)}"
             message = f"{purpose}: {ready} of {needed} needed sites are available{reasons}"
             hint = "ask the owners to decide (fl site study list), then fl run resume"
-            return TooFewSitesError(with_cause(message, Cause.UNAVAILABLE), hint=hint)
+            return TooFewSitesError(message, cause=Cause.UNAVAILABLE, hint=hint)
         absent = self.journal.state.training.absent
         if full := sorted(site for site in absent.keys() - set(survey.ready) if absent[site].code == Cause.DISK_FULL):
             reasons += f"; no disk space at {', '.join(full[:3])}"
@@ -405,7 +410,7 @@ class Waiter(abc.ABC):
             timeout_s = self._timeouts.offline_s
             hint = "bring sites online, then fl run resume; or raise round.wait_s for the next run"
         message = f"{purpose}: {counted(ready, 'site')} online, {needed} needed, after {max(waited_s, timeout_s):.0f} s"
-        return TooFewSitesError(with_cause(message + reasons, Cause.UNAVAILABLE), hint=hint)
+        return TooFewSitesError(message + reasons, cause=Cause.UNAVAILABLE, hint=hint)
 
     def await_return(self, sites: Collection[str], *, reads_replies: bool = False) -> None:
         """Wait up to ``round.rejoin_s`` for those of these sites that are offline."""
@@ -547,7 +552,7 @@ class Waiter(abc.ABC):
                 message = f"round {number}: no {needed} sites share a training window of {least_s / 60:.0f} min {when}"
                 setting = "a shorter round.deadline_s" if decision.opens_s is None else "a longer round.owner_wait_s"
                 hint = f"ask the owners for overlapping windows, or set {setting} for the next run"
-                raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE), hint=hint)
+                raise TooFewSitesError(message, cause=Cause.UNAVAILABLE, hint=hint)
             self._defer_short_windows(number, hours, least_s, now_s)
             if isinstance(decision, Proceed):
                 return
@@ -586,7 +591,8 @@ class Waiter(abc.ABC):
                         attempt=len(self.journal.state.round(number).opened) + 1,
                         phase="secagg",
                         site=site,
-                        reason=with_cause(reason, Cause.TRAINING_WINDOW),
+                        reason=reason,
+                        cause=Cause.TRAINING_WINDOW,
                         until_s=round(min(until_s, now_s + TRAINING_WINDOW_WAIT_S), 3),
                     )
                 )
@@ -601,7 +607,7 @@ class Waiter(abc.ABC):
         """
         waits = self.journal.state.waits
         now_s = self.journal.clock.unix_time() + ahead_s
-        opens_s = {site: math.inf if is_pending(wait.reason) else wait.until_s for site, wait in waits.items()}
+        opens_s = {site: math.inf if is_pending(wait.cause) else wait.until_s for site, wait in waits.items()}
         return {site: until_s for site, until_s in opens_s.items() if until_s > now_s}
 
     def refresh_windows(self) -> None:

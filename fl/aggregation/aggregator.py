@@ -24,10 +24,10 @@ from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import PortTransport, list_reasons
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
+from fl.causes import Cause
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.protocol import contributors, metric_parts
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.contributors import UNCOUNTED, Count
 from fl.protocol.operations import Operation, RunQuery, with_opening
@@ -233,7 +233,7 @@ class Aggregator:
             self.exchange.sites.ask(sorted(sites), sent := request(""), None)
             received = sorted(replies(sent, sites), key=lambda reply: reply.site)
             if len(received) < self.exchange.minimum:
-                raise TooFewSitesError(with_cause(f"too few sites replied{list_reasons(failures)}", Cause.UNAVAILABLE))
+                raise TooFewSitesError(f"too few sites replied{list_reasons(failures)}", cause=Cause.UNAVAILABLE)
             sums = pooled.add_sums(reply.sums for reply in received)
             return MetricSum(sums, sum(reply.num_examples for reply in received), len(received))
 
@@ -262,7 +262,7 @@ class Aggregator:
             faults = session.faults if session else {}  # a site's refusal is a message of the protocol
             reasons = {site: fault.reason for site, fault in faults.items()} | failures
             message = f"too few sites replied: {err.message}{list_reasons(reasons)}"
-            raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
+            raise TooFewSitesError(message, cause=Cause.UNAVAILABLE) from err
         finally:
             path.unlink()
         side, verdict = metric_parts.read_side(tuple(names), result.side, result.survivors, self._tokens)
@@ -300,18 +300,19 @@ class Aggregator:
         except SecAggError as err:
             excluded |= {site: fault.reason for site, fault in session.faults.items()}
             message = f"secure aggregation failed: {err.message}{list_reasons(excluded)}"
-            raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
+            raise TooFewSitesError(message, cause=Cause.UNAVAILABLE) from err
 
     def check_quorum(self, sites: Collection[str], excluded: Mapping[str, str]) -> None:
         """Raise ``TooFewSitesError`` if these sites are fewer than the quorum."""
         if not sites:
             hint = "fl data check RUN.toml lists each site's problems"
-            raise TooFewSitesError(f"no site could answer{list_reasons(excluded)}", hint=hint)
+            raise TooFewSitesError(
+                f"no site could answer{list_reasons(excluded)}", hint=hint, cause=self.exchange.cause_of_lack(excluded)
+            )
         if len(sites) < self.quorum:
             raise TooFewSitesError(
-                with_cause(
-                    f"{len(sites)} of {self.quorum} needed sites can answer{list_reasons(excluded)}", Cause.UNAVAILABLE
-                )
+                f"{len(sites)} of {self.quorum} needed sites can answer{list_reasons(excluded)}",
+                cause=Cause.UNAVAILABLE,
             )
 
     def ask(
@@ -338,10 +339,10 @@ class Aggregator:
         excluded[reply.site] = failure.reason
         if failure.until_s is None and failure.code in REFUSALS:
             self.refusals.add(reply.site)
-        if is_pending(failure.reason) and reply.request.stage in ("agree", "unmask"):
+        if is_pending(failure.cause) and reply.request.stage in ("agree", "unmask"):
             self._held.add(reply.site)
         is_query = self.config.kind.is_query
-        is_waiting = failure.until_s is not None and (is_query or is_pending(failure.reason))
+        is_waiting = failure.until_s is not None and (is_query or is_pending(failure.cause))
         if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
         elif self._is_optional and failure.until_s is None:
@@ -409,7 +410,7 @@ class Aggregator:
                 return with_opening(self._request(operation, attempt, stage), opening)
 
             if self._held:  # a sum without them would depend on which sites remember the earlier cohort
-                raise TooFewSitesError(with_cause(f"the sum is held{list_reasons(excluded)}", Cause.UNAVAILABLE))
+                raise TooFewSitesError(f"the sum is held{list_reasons(excluded)}", cause=Cause.UNAVAILABLE)
             replies, open_model = partial(self._replies, excluded), partial(_open_model, model)
             self._open_session = self._session(query, remaining_sites, attempt, needs_all=needs_all)
             return self._open_session, PortTransport(self.exchange.sites, request, replies, open_model)
@@ -536,7 +537,7 @@ class Aggregator:
                 shortfall -= 1
                 contributors.note_token(reply, self._tokens)
                 yield reply
-            counted += not reply.failure or (count_failures and not is_pending(reply.failure.reason))
+            counted += not reply.failure or (count_failures and not is_pending(reply.failure.cause))
             are_needed = 0 < shortfall <= len(pending)
             if self._linger_s is not None and counted >= max(self.quorum, len(asked) / 2) and not are_needed:
                 self._linger(window, self._linger_s)

@@ -15,9 +15,9 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Protocol, runtime_checkable
 
+from fl.causes import Cause, Reason
 from fl.journal import events
 from fl.journal.event_log import Journal
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import DECIDED, is_pending, probe_interval_s
 from fl.protocol.operations import Ping
 from fl.protocol.port import Failure, Reply, Request, Sites
@@ -65,7 +65,7 @@ class Approvals:
 
     def pending(self, among: Collection[str] | None = None) -> list[str]:
         """Return the pending sites, sorted."""
-        found = sorted(site for site, wait in self._journal.state.waits.items() if is_pending(wait.reason))
+        found = sorted(site for site, wait in self._journal.state.waits.items() if is_pending(wait.cause))
         if among is None or not found:
             return found
         return sorted(set(found).intersection(among))
@@ -74,7 +74,7 @@ class Approvals:
         """Return the pending sites that have trained in the run, and only now need consent to unmasked results."""
         state = self._journal.state
         with_results = [site for site in self.pending() if site in state.trained]
-        return [site for site in with_results if has_cause(state.waits[site].reason, Cause.UNMASKED)]
+        return [site for site in with_results if state.waits[site].cause is Cause.UNMASKED]
 
     def discover(self, available: Sequence[str]) -> bool:
         """Probe the sites that have approvals enabled, once, and return whether a reply is still worth waiting for."""
@@ -104,7 +104,7 @@ class Approvals:
         self._sent_s.pop(site, None)
         self._back_off(site)
         if failure and failure.until_s is not None:
-            if not is_pending(failure.reason):  # outside its training window, so the owner has not seen the study
+            if not is_pending(failure.cause):  # outside its training window, so the owner has not seen the study
                 self._discovered.discard(site)
         elif not (failure and failure.code.endswith("_lost")):
             self.decided(site)
@@ -116,17 +116,24 @@ class Approvals:
         log.warning("%s refuses the run: %s", site, failure.reason)
         self._journal.append(
             events.ReplyFailed(
-                round=0, attempt=0, phase="other", site=site, code=failure.code, reason=failure.reason, waited_s=0.0
+                round=0,
+                attempt=0,
+                phase="other",
+                site=site,
+                code=failure.code,
+                reason=failure.reason,
+                waited_s=0.0,
+                cause=failure.cause,
             )
         )
 
-    def refused(self, reply: Reply, reason: str) -> None:
+    def refused(self, reply: Reply, failure: Failure) -> None:
         """Journal that a site is pending, unless the reply only repeats that."""
         site, request = reply.site, reply.request
         self._back_off(site)
         if request.round or not self._is_pending(site):
-            log.info("%s is not available: %s", site, reason)
-            self._append(site, reason, 0.0, request)
+            log.info("%s is not available: %s", site, failure.reason)
+            self._append(site, Reason(failure.reason, failure.cause, study=failure.study), 0.0, request)
 
     def _back_off(self, site: str) -> None:
         now_s = self._journal.clock.monotonic()
@@ -137,7 +144,7 @@ class Approvals:
         self._since_s.pop(site, None)
         if self._is_pending(site):
             log.info("%s: %s", site, DECIDED)
-            self._append(site, DECIDED, 0.0)
+            self._append(site, Reason(DECIDED, Cause.DECIDED), 0.0)
 
     def hold(self, sites: Collection[str], for_s: float = 0.0) -> None:
         """Journal that the run waits for exactly these pending sites, for at most ``for_s`` seconds."""
@@ -145,14 +152,14 @@ class Approvals:
         for site in self.pending():
             wait = self._journal.state.waits[site]
             if (wait.until_s > now_s) != (site in held):
-                self._append(site, wait.reason, max(1.0, for_s) if site in held else 0.0)
+                self._append(site, wait.refusal, max(1.0, for_s) if site in held else 0.0)
                 is_changed = True
         if is_changed and held:
             log.info("waiting for approval by %s", ", ".join(sorted(held)))
 
     def _is_pending(self, site: str) -> bool:
         wait = self._journal.state.waits.get(site)
-        return wait is not None and is_pending(wait.reason)
+        return wait is not None and is_pending(wait.cause)
 
     def _send(self, sites: Sequence[str]) -> None:
         if sites:
@@ -162,7 +169,7 @@ class Approvals:
             self._due_s |= dict.fromkeys(sites, now_s + RESEND_S)
             self._discovered.update(sites)
 
-    def _append(self, site: str, reason: str, for_s: float, request: Request = PROBE) -> None:
+    def _append(self, site: str, reason: Reason, for_s: float, request: Request = PROBE) -> None:
         until_s = math.floor(self._journal.clock.unix_time() + for_s)
         self._journal.append(
             events.SiteWaits(
@@ -170,7 +177,9 @@ class Approvals:
                 attempt=request.attempt,
                 phase=request.phase,
                 site=site,
-                reason=reason,
+                reason=reason.text,
+                cause=reason.cause,
+                study=reason.study,
                 until_s=float(until_s),
             )
         )

@@ -15,11 +15,13 @@ from typing import Any
 
 from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
+from fl.causes import Cause
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, FLError, JournalError, RunError
 from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.port import Failure
+from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.system import state_directory
 from fl.system.files import write_atomic
 from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED, UNCHECKED_CONTENT, has_same_test_set
@@ -35,7 +37,7 @@ HASH, POSITION, PRIVATE_HASH = "hash", "position", "private-hash"
 """Split methods. The last is ``hash`` under differential privacy, where each site keys the hash with its own secret.
 A run's ``[holdout]`` follows the name of the method; see ``fl.data.holdout.Holdout.as_split``."""
 
-OVERLAP = with_cause("so the evaluation set may contain training examples", Cause.OVERLAP)
+OVERLAP = with_tag("so the evaluation set may contain training examples", Tag.OVERLAP)
 REMEDY = "identify examples with task.group (custom tasks: keys in divide), and train a new model"
 _UNSTABLE_REMEDY = f"{REMEDY}; a task with fixed sets declares has_stable_split"
 _CORRECTIONS = (
@@ -290,3 +292,9 @@ def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]
         more = f" and {len(sites) - 3:,} more sites" if len(sites) > 4 else ""
         lines.append(f"{', '.join(sites[:3] if more else sites)}{more}: {warning}")
     return lines
+
+
+def failure_of_problems(problems: Iterable[object]) -> Failure:
+    """Return the failure of a site whose data check reports these problems."""
+    reason = "; ".join(map(str, problems))
+    return Failure(code="task_failed", reason=reason, cause=Cause.FAULT if has_tag(reason, Tag.FAULT) else None)

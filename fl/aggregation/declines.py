@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 from fl.aggregation import weight_cap
 from fl.aggregation._ranges import WIDENINGS, Ranges
+from fl.causes import Cause
 from fl.errors import RunError
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.secagg.errors import DeclinedError
 from fl.secagg.parameters import MAX_DECLINES
 from fl.secagg.profiles import _WIDE_CLIP
@@ -21,18 +21,25 @@ MAX_NAMED_SITES = 3
 
 
 def reason_of(declined: DeclinedError) -> str:
-    """Return why an attempt was abandoned, with its causes."""
+    """Return why an attempt was abandoned."""
     reasons = []
     if sites := declined.out_of_range:
-        reasons.append(with_cause(f"an update exceeds the proposed ranges at {_named(sites)}", Cause.OUT_OF_RANGE))
+        reasons.append(f"an update exceeds the proposed ranges at {_named(sites)}")
     if sites := declined.over_cap:
-        reasons.append(with_cause(f"the weight exceeds the counted cap at {_named(sites)}", Cause.OVER_CAP))
+        reasons.append(f"the weight exceeds the counted cap at {_named(sites)}")
     return ", and ".join(reasons)
 
 
+def cause_of(declined: DeclinedError) -> Cause:
+    """Return the cause of an attempt that sites have declined."""
+    if declined.out_of_range and declined.over_cap:
+        return Cause.RANGE_AND_CAP
+    return Cause.OUT_OF_RANGE if declined.out_of_range else Cause.OVER_CAP
+
+
 def level_of(declines: Sequence[str]) -> int:
-    """Return the index of ``WIDENINGS`` for a round's next attempt. The last possible attempt has the widest ranges."""
-    is_needed = any(has_cause(reason, Cause.OUT_OF_RANGE) for reason in declines)
+    """Return the index of ``WIDENINGS`` after declines with these causes. The last attempt has the widest ranges."""
+    is_needed = any(cause in (Cause.OUT_OF_RANGE, Cause.RANGE_AND_CAP) for cause in declines)
     return min(len(declines), len(WIDENINGS) - 1) if is_needed else 0
 
 

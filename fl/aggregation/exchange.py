@@ -16,12 +16,12 @@ from fl.aggregation._waiting import MIN_RETRY_S, Waiter
 from fl.aggregation._waiting import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
 from fl.aggregation._window import Window as Window
 from fl.aggregation.approvals import PROBE
+from fl.causes import Cause
 from fl.data.holdout import BY_KEYS, parse_split
 from fl.errors import ConfigError, RunError, StorageError
 from fl.journal import _live, events
 from fl.journal.event_log import Journal, load_config
 from fl.journal.spool import UnusableError
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CountClasses, InitialStep, RunQuery, computes, operation_of
 from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
@@ -187,13 +187,15 @@ class Exchange(Waiter):
         """Exit instead of blaming a site for a reply that the centre cannot store. The scheduler waits for space."""
         if self._suspender.is_enabled and disk._is_full(directory := self.journal.directory):
             _live.mark_full(directory)
-            raise StorageError(f"cannot write the sites' replies: the disk of {directory} is full")
+            raise StorageError(
+                f"cannot write the sites' replies: the disk of {directory} is full", cause=Cause.UNWRITABLE
+            )
 
     def _classify(self, reply: Reply) -> Reply:
         """Give a lack of room or disk space its own code, so that it counts neither as a refusal nor as a crash."""
-        if reply.failure and has_cause(reply.failure.reason, Cause.NO_ROOM):
+        if reply.failure and reply.failure.cause is Cause.NO_ROOM:
             return dataclasses.replace(reply, failure=dataclasses.replace(reply.failure, code=Cause.NO_ROOM.value))
-        if reply.failure is None or not has_cause(reply.failure.reason, Cause.DISK_FULL):
+        if reply.failure is None or reply.failure.cause is not Cause.DISK_FULL:
             self._lacking_space.discard(reply.site)
             return reply
         self._lacking_space.add(reply.site)
@@ -284,7 +286,7 @@ class Exchange(Waiter):
             return False
         if failure.until_s is None:
             return failure.code in ("refused", BUDGET_SPENT)
-        return self._is_starting and is_pending(failure.reason)  # the request has waited for the owner already
+        return self._is_starting and is_pending(failure.cause)  # the request has waited for the owner already
 
     def stop_at_fault(self, reply: Reply, failure: Failure | None) -> None:
         """End the run at a site's proven fault. Continuing without the site would replace one bias with another.
@@ -292,7 +294,7 @@ class Exchange(Waiter):
         Raises:
             RunError: With the site's reason.
         """
-        if failure and has_cause(failure.reason, Cause.FAULT):
+        if failure and failure.cause is Cause.FAULT:
             hint = "or leave the site out with round.sites"
             raise RunError(f"{reply.site}: {failure.reason}", hint=hint, code="site_fault")
 
@@ -311,8 +313,8 @@ class Exchange(Waiter):
         """Journal a site's failure, or its wait if it is only outside its training window or not yet approved."""
         self.stop_at_fault(reply, failure)
         request = reply.request
-        if failure.until_s is not None and is_pending(failure.reason):
-            self.approvals.refused(reply, failure.reason)
+        if failure.until_s is not None and is_pending(failure.cause):
+            self.approvals.refused(reply, failure)
             return
         if failure.until_s is not None:
             now_s = self.journal.clock.unix_time()
@@ -331,6 +333,7 @@ class Exchange(Waiter):
                     phase=request.phase,
                     site=reply.site,
                     reason=failure.reason,
+                    cause=failure.cause,
                     until_s=round(until_s, 3),
                 )
             )
@@ -346,6 +349,7 @@ class Exchange(Waiter):
                 site=reply.site,
                 code=failure.code,
                 reason=failure.reason,
+                cause=failure.cause,
                 waited_s=waited_s,
             )
         )

@@ -11,11 +11,11 @@ from collections.abc import Collection, Iterable
 
 from fl.aggregation.encoding import encoding_of
 from fl.aggregation.site_state import last_aggregated
+from fl.causes import Cause
 from fl.errors import RunError
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RunState
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Reply, Sites
 from fl.runfile import RunConfig
@@ -36,7 +36,7 @@ def is_possible(config: RunConfig) -> bool:
 
 def is_reported(reply: Reply) -> bool:
     """Return whether a site has failed a request because it lacks its state."""
-    return reply.failure is not None and has_cause(reply.failure.reason, Cause.STATE_MISSING)
+    return reply.failure is not None and reply.failure.cause is Cause.STATE_MISSING
 
 
 def is_still_needed(state: RunState, reply: Reply) -> bool:
@@ -85,7 +85,7 @@ def error(journal: Journal, sites: Collection[str]) -> MissingStateError:
     if load_config(journal.directory).get("simulation") is not None:
         hint = "restore site-state/ in the journal, or start a new run"
     message = f"site state is missing or damaged at {', '.join(named)}{more}"
-    return MissingStateError(with_cause(message, Cause.STATE_MISSING), hint=hint, code="state_missing")
+    return MissingStateError(message, hint=hint, code="state_missing", cause=Cause.STATE_MISSING)
 
 
 def allow_reset(journal: Journal, user: str) -> None:

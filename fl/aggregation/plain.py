@@ -15,10 +15,9 @@ from fl.aggregation.exchange import Exchange
 from fl.aggregation.suspension import WindowWait
 from fl.aggregation.variables import Broadcast
 from fl.arrays import Layout
+from fl.causes import Cause, Reason
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
-from fl.journal.participation import LINGERED
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
@@ -26,10 +25,13 @@ from fl.protocol.port import OutlivesEngine, Reply, Request
 
 log = logging.getLogger(__name__)
 
-REASON_TARGET_REACHED = "the wanted number of sites had answered"
+REASON_TARGET_REACHED = Reason("the wanted number of sites had answered")
 MU = 0.01
 """The FedProx coefficient that keeps sites close to the global model when they take different numbers of steps."""
-REASON_AVAILABLE_REPLIED = "the sites whose owners allow work had answered"
+REASON_AVAILABLE_REPLIED = Reason("the sites whose owners allow work had answered")
+
+REASON_LINGERED = Reason("the quorum had answered", Cause.LINGERED)
+"""The reason of a round that ``round.linger_s`` closed."""
 MAX_DEFERRED_BYTES = 1 << 20
 """A larger update is journaled at once, because losing it in a crash would cost more than a sync of its own."""
 
@@ -40,6 +42,7 @@ class Collected:
 
     because: str
     survivors: tuple[str, ...]
+    cause: Cause | None = dataclasses.field(default=None, kw_only=True)
     answered: int = dataclasses.field(default=0, kw_only=True)
     """For a failed attempt at secure aggregation, which has no survivors: the replies to its last stage."""
     stage: str = dataclasses.field(default="", kw_only=True)
@@ -110,7 +113,7 @@ class PlainCollector:
             self.exchange._on_early_reply = None
         is_resumed = resumed and early is None and isinstance(self.exchange.sites, OutlivesEngine)
         reason = self._collect(early or _EarlyRequests(opened, self._request(opened)), is_resumed=is_resumed)
-        return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
+        return Collected(reason.text, tuple(sorted(self.journal.state.round(opened.round).landed)), cause=reason.cause)
 
     def _ask_early(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
         """Ask those of some sites that have not been asked yet, before the attempt is collected."""
@@ -144,7 +147,7 @@ class PlainCollector:
             privacy=self._privacy,
         )
 
-    def _collect(self, early: _EarlyRequests, *, is_resumed: bool) -> str:
+    def _collect(self, early: _EarlyRequests, *, is_resumed: bool) -> Reason:
         """Request the updates that the journal does not have yet, and return why the attempt ended."""
         opened = early.opened
         request = early.request
@@ -186,7 +189,7 @@ class PlainCollector:
                 if len(entry.landed) >= opened.wanted:
                     return REASON_TARGET_REACHED
                 wait = self.journal.state.waits.get(reply.site)
-                if reply.failure and wait and wait.until_s < opened.open_until_s and not is_pending(wait.reason):
+                if reply.failure and wait and wait.until_s < opened.open_until_s and not is_pending(wait.cause):
                     opening_later.add(reply.site)
                 if len(entry.landed) >= opened.quorum and linger_s is not None:
                     window.end_after(linger_s)
@@ -199,11 +202,11 @@ class PlainCollector:
             opening_later.difference_update(to_ask)
         if sent_at.keys() <= entry.landed.keys() and not window.has_cut_off:
             has_closed_sites = self.exchange.closed().keys() & opened.cohort
-            return REASON_AVAILABLE_REPLIED if has_closed_sites else "every site had answered"
+            return REASON_AVAILABLE_REPLIED if has_closed_sites else Reason("every site had answered")
         return (
-            LINGERED
+            REASON_LINGERED
             if window.has_lingered
-            else with_cause(f"the deadline of {window.length_s:g} s had passed", Cause.DEADLINE)
+            else Reason(f"the deadline of {window.length_s:g} s had passed", Cause.DEADLINE)
         )
 
     def _store_late(self, reply: Reply) -> bool:

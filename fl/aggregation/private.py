@@ -20,7 +20,7 @@ from fl.journal import events
 from fl.metrics.risk_scores import NOISED_BINS
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.secagg.parameters import thresholds
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def terms_of(config: RunConfig) -> Terms | None:
 def _lacks_accuracy(state: RunState) -> bool:
     """Whether a site has reported that the task has no accuracy, so that its place in the sums holds only noise."""
     groups = (state.warnings, *state.data_warnings.values())
-    return any(has_cause(warning, Cause.NO_ACCURACY) for warnings in groups for warning in warnings)
+    return any(has_tag(warning, Tag.NO_ACCURACY) for warnings in groups for warning in warnings)
 
 
 def guaranteed_noisy_sites(config: RunConfig, sites: int) -> int:

@@ -36,14 +36,15 @@ from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast, check_maskable
 from fl.arrays import F32, Layout
+from fl.causes import Cause
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.protocol import contributors, metric_parts, private_sum, round_metrics
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import with_opening
 from fl.protocol.port import Failure, Reply, Request
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -137,13 +138,19 @@ class SecureCollector:
             result = self.masking.attempt(session, transport, opened.cohort, attempt)
         except DeclinedError as err:
             self._check_repeatable(opened, err)
-            return Collected(declines.reason_of(err), (), answered=len(attempt._latency_s), stage=attempt.stage)
+            return Collected(
+                declines.reason_of(err),
+                (),
+                cause=declines.cause_of(err),
+                answered=len(attempt._latency_s),
+                stage=attempt.stage,
+            )
         except SecAggError as err:
             if isinstance(err, RestartError):
                 for site in err.missing:
                     self._exclude(opened, site, "no_shares", NO_SHARES)
             log.warning("round %d: %s", opened.round, err.message)
-            return Collected(err.message, (), answered=len(attempt._latency_s), stage=attempt.stage)
+            return Collected(err.message, (), cause=err.cause, answered=len(attempt._latency_s), stage=attempt.stage)
         self._store_sum(opened, session, result, attempt.tokens, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
 
@@ -190,7 +197,7 @@ class SecureCollector:
         entry = self.journal.state.round(opened.round)
         with self._broadcast.open() as model:
             layout = model.layout
-        wider = self._ranges_after(opened, layout, [*entry.declines, declines.reason_of(declined)])
+        wider = self._ranges_after(opened, layout, [*entry.declines, declines.cause_of(declined)])
         is_pinned = bool(entry.spent_attempt)
         declines.check_repeatable(opened.round, declined, entry.declines, self._ranges, wider, is_pinned=is_pinned)
 
@@ -199,7 +206,7 @@ class SecureCollector:
         if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
             self._negotiation.forget(reply.site)
             is_first = reply.request.attempt == 1 + len(self.journal.state.round(reply.request.round).declines)
-            is_about_ranges = has_cause(failure.reason, Cause.RANGES) and is_first
+            is_about_ranges = failure.cause is Cause.RANGES and is_first
             if is_about_ranges and failure.code == "refused":
                 failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
@@ -276,7 +283,7 @@ class SecureCollector:
         count = self._count(opened)
         if count and not set(count.allowed(sites)).issuperset(count.allowed(opened.cohort)):
             message = "after dropouts, a metric might have fewer than three contributors"
-            raise TooFewSurvivorsError(with_cause(message, Cause.LOST_CONTRIBUTORS))
+            raise TooFewSurvivorsError(message, cause=Cause.LOST_CONTRIBUTORS)
 
     def _store_sum(
         self,
@@ -354,7 +361,7 @@ class SecureCollector:
         if number == self.config.run.rounds:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
             # The total is news unless it covers only the round that already has a warning.
-            is_reported = any(has_cause(warning, Cause.CLIPPED) for warning in (*state.warnings, *warnings))
+            is_reported = any(has_tag(warning, Tag.CLIPPED) for warning in (*state.warnings, *warnings))
             reported_rounds = 1 if is_reported else 0
             clipped_rounds = sum(1 for count in counts if count)
             if clipped_rounds > reported_rounds:
@@ -504,7 +511,8 @@ class _Attempt(SessionCallbacks):
         if fault is None:
             self._latency_s[reply.site] = waited_s
         elif not self._session.is_decline(fault):  # which ends the attempt, and excludes no site
-            failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
+            code = "refused" if fault.refused else fault.error
+            failure = Failure(code=code, reason=fault.reason, cause=reply.refusal_cause if fault.refused else None)
             self._collector._record_failure(reply, failure, waited_s)
         self._store.append_events(self._session, sync=False)
 

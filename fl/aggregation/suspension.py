@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import ClassVar
 
+from fl.causes import Reason
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
@@ -56,7 +57,7 @@ class ApprovalWait(_Wait):
     """A wait for the decisions of the sites' owners."""
 
     name: ClassVar[str] = "approval"
-    refusals: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    refusals: Mapping[str, Reason] = dataclasses.field(default_factory=dict)
     """The refusals of pending sites that the journal does not have."""
 
 
@@ -76,7 +77,7 @@ class SitesWait(_Wait):
     """A wait for sites that are offline or lack room in their clusters."""
 
     name: ClassVar[str] = "sites"
-    absences: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    absences: Mapping[str, Reason] = dataclasses.field(default_factory=dict)
     """Why each of the sites is absent."""
 
 
@@ -101,11 +102,11 @@ def waiting_for(state: RunState) -> str | None:
 def describe(event: events.RunSuspended) -> str:
     """Describe a suspension as of its start."""
     if event.cause == "approval":
-        pending = [site for site, reason in event.reasons.items() if is_pending(reason)]
+        pending = [site for site, cause in event.causes.items() if is_pending(cause)]
         return f"waiting for approval by {pending[0] if len(pending) == 1 else f'{len(pending)} sites'}"
     if event.cause == "sites":
         if event.reasons:
-            return f"waiting for more sites: {_room.describe(event.reasons)}"
+            return f"waiting for more sites: {_room.describe({site: event.reason_of(site) for site in event.reasons})}"
         return "waiting for more sites to come online"
     return f"waiting for the sites' training windows, until {format_utc(event.until_s)}"
 
@@ -144,7 +145,9 @@ class Suspender:
         self._journal.append(
             events.RunSuspended(
                 cause=wait.name,
-                reasons=reasons,
+                reasons={site: reason.text for site, reason in reasons.items()},
+                causes={site: reason.cause for site, reason in reasons.items() if reason.cause},
+                studies={site: reason.study for site, reason in reasons.items() if reason.study},
                 opens_s=opens_s,
                 needed=min(wait.needed, len(reasons)),
                 overlap_s=wait.overlap_s if isinstance(wait, WindowWait) else 0.0,
@@ -160,20 +163,20 @@ class Suspender:
         log.info("the run releases its slot while it waits, and resumes automatically")
         raise SuspendedError
 
-    def _obstacles(self, wait: SuspendableWait, now_s: float) -> tuple[dict[str, str], dict[str, float]]:
+    def _obstacles(self, wait: SuspendableWait, now_s: float) -> tuple[dict[str, Reason], dict[str, float]]:
         """Return why each site of a wait is unavailable, and when those outside their training window accept work."""
         sites = sorted(wait.sites)
         if isinstance(wait, SitesWait):
-            return {site: wait.absences.get(site, "") for site in sites}, {}
+            return {site: wait.absences.get(site, Reason("")) for site in sites}, {}
         refusals = wait.refusals if isinstance(wait, ApprovalWait) else {}
-        reasons = {site: refusals.get(site, "") for site in sites}
+        reasons = {site: refusals.get(site, Reason("")) for site in sites}
         opens_s = {}
         for site in sites:
             postponed = self._journal.state.waits.get(site)
-            if postponed and is_pending(postponed.reason):
-                reasons[site] = postponed.reason
+            if postponed and is_pending(postponed.cause):
+                reasons[site] = postponed.refusal
             elif postponed and postponed.until_s > now_s:
-                reasons[site] = postponed.reason
+                reasons[site] = postponed.refusal
                 opens_s[site] = postponed.until_s
         return reasons, opens_s
 

@@ -32,7 +32,7 @@ from fl.config._bounds import PositiveInt, check_bounds
 from fl.data import _people, tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.queries.noised import Noised, privacy_units
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
@@ -433,7 +433,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     def _grid_note(self) -> str:
         note = f"Times ({self.time}) are rounded up to multiples of {self.step:.15g} and censored at {self.until:.15g}."
-        return with_cause(note, Cause.ROUNDED_TIMES)
+        return with_tag(note, Tag.ROUNDED_TIMES)
 
     def _group_notes(self, rows_G: I64, events_G: I64) -> list[str]:
         return [
@@ -515,10 +515,10 @@ def _as_lenient(site: Site, group: str | None) -> Site:
 
 def _output_control_notes(min_cell: int) -> list[str]:
     return [
-        with_cause(
+        with_tag(
             f"Times are merged into periods with at least {min_cell} events (analysis.min_cell). Survival and its "
             "band are exact at the end of each period. A median's interval is widened to whole periods.",
-            Cause.MERGED_TIMES,
+            Tag.MERGED_TIMES,
         ),
         "The number at risk is that at the start of a period. A curve's last period includes all later censoring.",
     ]

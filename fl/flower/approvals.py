@@ -7,6 +7,7 @@ run can be suspended even if it could not be resumed later.
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Callable, Iterator, Mapping
 
@@ -18,8 +19,10 @@ from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
 from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
 from fl.aggregation.suspension import ApprovalWait, Suspender, WindowWait
+from fl.causes import Reason
 from fl.flower.apps.contents import one_line
 from fl.flower.gateway_client import GatewayClient
+from fl.flower.wire.messages import reason_of
 from fl.journal.event_log import Journal
 from fl.protocol.approval import PROBE_MESSAGE_TYPE, is_pending, probe_interval_s
 from fl.system._formatting import format_utc
@@ -64,19 +67,19 @@ def await_sites(grid: Grid, journal: Journal) -> None:
 def await_approvals(
     grid: Grid,
     timeout_s: float = TRAINING_WINDOW_WAIT_S,
-    on_pending: Callable[[Mapping[str, str]], None] = lambda refusals: None,
+    on_pending: Callable[[Mapping[str, Reason]], None] = lambda refusals: None,
 ) -> None:
     """Wait until no online site is pending. ``on_pending`` receives their refusals after each round of probes."""
     for refusals, _ in _probe_while_pending(grid, timeout_s):
         on_pending(refusals)
 
 
-def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping[str, str], int]]:
+def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping[str, Reason], int]]:
     """After each round of probes, yield the pending sites' refusals, and the number of sites that were online."""
     gateway = GatewayClient.from_environment()
     began_s = time.monotonic()
     asked: set[str] = set()
-    refusals: dict[str, str] = {}
+    refusals: dict[str, Reason] = {}
     while time.monotonic() - began_s < timeout_s:
         were_pending = set(refusals)
         undecided = were_pending | (set(gateway.with_approvals()) - asked)
@@ -90,13 +93,14 @@ def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping
         probes = [Message(RecordDict(), node, PROBE_MESSAGE_TYPE) for node in names]
         for reply in grid.send_and_receive(probes, timeout=FIRST_REPLY_TIMEOUT_S) if probes else ():
             site = names.get(reply.metadata.src_node_id, "")
-            reason = one_line(reply.error.reason or "") if site and reply.has_error() else ""
-            if is_pending(reason):
+            reason = reason_of(reply.error) if site and reply.has_error() else Reason("")
+            reason = dataclasses.replace(reason, text=one_line(reason.text))
+            if is_pending(reason.cause):
                 refusals[site] = reason
                 continue
             refusals.pop(site, None)
-            if reason:  # the app may never ask this site, or may ignore its errors
-                console.say(f"{site} does not take part: {reason}")
+            if reason.text:  # the app may never ask this site, or may ignore its errors
+                console.say(f"{site} does not take part: {reason.text}")
         if not refusals:
             return
         if refusals.keys() != were_pending:

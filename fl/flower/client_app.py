@@ -117,7 +117,8 @@ def _answer(message: Message, context: Context) -> Reply:
         reason = err.message if isinstance(err, ConfigError) else disclosure.redact_error(err)
         if may_locate:
             reason = disclosure._with_location(reason, err)
-        return Reply(site=site.id, request=job.request, failure=Failure(code="task_failed", reason=reason))
+        failure = Failure(code="task_failed", reason=reason, cause=disclosure.public_cause(err))
+        return Reply(site=site.id, request=job.request, failure=failure)
 
     worker = _worker_for(message, context, task, training, site)
     ranks = int(context.node_config.get("fedfleet-ranks", 1))

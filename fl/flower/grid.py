@@ -23,6 +23,7 @@ from flwr.serverapp import Grid
 from fl.aggregation.approvals import PROBE
 from fl.aggregation.deadlines import Deadline
 from fl.arrays import ArrayFile
+from fl.causes import Cause
 from fl.config import SITE_NAME
 from fl.flower import _sent_base, capacity, records
 from fl.flower._model_names import ModelNames
@@ -31,13 +32,12 @@ from fl.flower.direct.replies import Reply as GridReply
 from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_update
 from fl.flower.wire import deadlines
 from fl.flower.wire._base import with_base
-from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
+from fl.flower.wire.messages import FAILURES, file_named, reason_of, with_file, with_sizes
 from fl.flower.wire.objects import ReplyLostError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol import revocation
 from fl.protocol._activity import State
-from fl.protocol._causes import truncate
 from fl.protocol.hours import Spans, next_s
 from fl.protocol.operations import as_sent, asks_for_update
 from fl.protocol.port import Failure, Phase, Reply, Request
@@ -249,7 +249,9 @@ class GridSites:
 
     def _explained(self, reply: Reply) -> Reply:
         if reply.failure and revocation.explains(reply.failure.code, reply.site, self.revoked):
-            return dataclasses.replace(reply, failure=Failure(code=revocation.CODE, reason=revocation.REASON))
+            return dataclasses.replace(
+                reply, failure=Failure(code=revocation.CODE, reason=revocation.REASON, cause=Cause.REVOKED)
+            )
         return reply
 
     def _states(self, sites: Collection[str]) -> Mapping[str, State]:
@@ -393,7 +395,7 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
         ReplyLostError: If a part of it is missing.
     """
     if received.error:
-        return _failed(site, request, *received.error)
+        return _failed(site, request, received.error)
     try:
         content = received.content()
         if kind := records.reply_fields(content).get(records.FILE):
@@ -407,11 +409,8 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
         return records.malformed(site, request, err)
 
 
-def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply:
-    failure_code = FAILURES.get(code, "flower_error")
-    text, until_s = one_line(str(reason or failure_code)), None
-    if code == REFUSED:
-        text, until_s = split_retry_time(text)
-    return Reply(
-        site=site, request=request, failure=Failure(code=failure_code, reason=truncate(text, 256), until_s=until_s)
-    )
+def _failed(site: str, request: Request, error: Error) -> Reply:
+    code = FAILURES.get(error.code, "flower_error")
+    reason = reason_of(error)
+    shortened = dataclasses.replace(reason, text=one_line(reason.text or code)[:256])
+    return Reply(site=site, request=request, failure=Failure.of(code, shortened))

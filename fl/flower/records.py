@@ -23,6 +23,7 @@ import numpy.typing as npt
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from fl.arrays import F32, Arrays, Layout
+from fl.causes import site_cause
 from fl.config import load
 from fl.config._task_specs import spec_of
 from fl.config.names import printable
@@ -228,6 +229,8 @@ def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> Record
     fields[DATA] = json.dumps([reply.fingerprint, reply.warnings])
     if reply.failure:
         fields |= {"failure_code": reply.failure.code, "failure_reason": reply.failure.reason}
+    if cause := reply.failure.cause if reply.failure else reply.refusal_cause:
+        fields["cause"] = cause.value
     if file:
         fields[FILE] = file
     packed = None if reply.arrays is None or file else pack(reply.arrays)
@@ -286,9 +289,10 @@ def decode_reply(
             update = _arrays(record, read_layout(content, "reply"))
         if vector is None and isinstance(record := content.get("vector"), ArrayRecord):
             vector = without_header([record["vector"].data])
+        cause = site_cause(fields.get("cause"))
         failure = None
         if "failure_code" in fields:
-            failure = Failure(code=str(fields["failure_code"]), reason=str(fields["failure_reason"]))
+            failure = Failure(code=str(fields["failure_code"]), reason=str(fields["failure_reason"]), cause=cause)
     except (KeyError, TypeError, ValueError, OverflowError, RecursionError, MalformedRecordError) as err:
         return malformed(site, request, err)
     return Reply(
@@ -302,6 +306,7 @@ def decode_reply(
         payload=_payload(content),
         vector=vector,
         failure=failure,
+        refusal_cause=None if failure else cause,
         warnings=warnings,
         fingerprint=printable(str(fingerprint), 64),
     )

@@ -214,7 +214,7 @@ def _record_failure(journal: Journal) -> Iterator[None]:
         if ended is None or (ended is ended_before and ended.status != "completed"):
             reason = err.message_with_hint
             spool.discard_sums(journal)
-            journal.append(events.RunEnded(status="failed", reason=reason))
+            journal.append(events.RunEnded(status="failed", reason=reason, cause=err.cause))
         raise
 
 

@@ -16,11 +16,11 @@ from typing import Literal, Protocol
 import numpy as np
 
 from fl.arrays import F32, ArrayFile, ArrayWriter, Layout, write_arrays
+from fl.causes import Cause
 from fl.errors import JournalError, RunError
 from fl.journal import _finite, events, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics.combining import mean_of_sites
-from fl.protocol._causes import Cause, with_cause
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
@@ -162,6 +162,7 @@ def commit(
                         hint="lower the learning rates, leave out a faulty site or use a robust strategy; a new run "
                         f"can start from the journal's {last_model} as run.initial_model",
                         code="not_finite",
+                        cause=Cause.NOT_FINITE,
                     )
                 if name not in writers:
                     path = directory / file_name(name)
@@ -194,9 +195,9 @@ def commit(
 
 
 def _not_finite(name: str) -> str:
-    """Describe the fault of a checkpoint's vector. ``fl.report.condition`` recognises the text."""
+    """Describe the fault of a checkpoint's vector."""
     subject = "the global model" if name == MODEL else f"the strategy's {name}"
-    return with_cause(f"{subject} has non-finite values", Cause.NOT_FINITE)
+    return f"{subject} has non-finite values"
 
 
 def _check_finite(journal: Journal) -> None:
@@ -212,6 +213,7 @@ def _check_finite(journal: Journal) -> None:
                     f"cannot resume after round {number}: {_not_finite(name)}",
                     hint="start a new run, with lower learning rates or a robust strategy",
                     code="not_finite",
+                    cause=Cause.NOT_FINITE,
                 )
 
 

@@ -71,7 +71,7 @@ OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "guarantee", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
     "local_tensors", "next_clips", "weight_cap", "transfer_s", "evaluation_rows", "failed_evaluations", "is_idle",
-    "count",
+    "count", "study", "studies",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
+from fl.causes import Cause, Reason
 from fl.config import load
 from fl.errors import JournalError
+from fl.journal import upgrade
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 from fl.protocol.contributors import Count
@@ -85,6 +87,14 @@ class RunSuspended(Event):
     """When the wait for all owners' decisions before the first round ends; 0 if there was none."""
     repeats: int = 0
     """The number of earlier suspensions since the run last made progress."""
+    causes: dict[str, Cause] = dataclasses.field(default_factory=dict)
+    """The causes of those ``reasons`` that have one."""
+    studies: dict[str, str] = dataclasses.field(default_factory=dict)
+    """The ID of the study that waits at each pending site."""
+
+    def reason_of(self, site: str) -> Reason:
+        """Return the reason of one of the sites that can end the wait."""
+        return Reason(self.reasons[site], self.causes.get(site), study=self.studies.get(site, ""))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -308,6 +318,7 @@ class ReplyFailed(Event):
     code: str
     reason: str
     waited_s: float
+    cause: Cause | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -328,6 +339,14 @@ class SiteWaits(Event):
     site: str
     reason: str
     until_s: float
+    cause: Cause | None = None
+    study: str = ""
+    """The ID of the study that awaits the approval."""
+
+    @property
+    def refusal(self) -> Reason:
+        """The site's reason, without its time."""
+        return Reason(self.reason, self.cause, study=self.study)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -348,6 +367,7 @@ class RoundClosed(Event):
     because: str
     survivors: tuple[str, ...]
     missing: tuple[str, ...]
+    cause: Cause | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -359,6 +379,7 @@ class RoundAbandoned(Event):
     because: str
     landed: int
     quorum: int
+    cause: Cause | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -554,6 +575,7 @@ class RunEnded(Event):
 
     status: str
     reason: str
+    cause: Cause | None = None
 
 
 KINDS: dict[str, type[Event]] = {
@@ -604,6 +626,8 @@ KINDS: dict[str, type[Event]] = {
 }
 """Each event by its name in the journal. A class may be renamed, but stored journals keep these names."""
 _NAMES = {cls: name for name, cls in KINDS.items()}
+_WITH_CAUSES = frozenset({RunSuspended, ReplyFailed, SiteWaits, RoundClosed, RoundAbandoned, RunEnded})
+"""Their lines have the cause even if it is null, because ``upgrade`` derives a missing one from the wording."""
 
 
 def from_dict(kind: str, fields: dict[str, Any]) -> Event:
@@ -615,4 +639,14 @@ def from_dict(kind: str, fields: dict[str, Any]) -> Event:
     cls = KINDS.get(kind)
     if cls is None:
         raise JournalError(f"unknown event {kind}", hint="it may be from a newer version of fedfleet")
+    if cls not in _WITH_CAUSES:
+        return load(cls, fields, table=kind)
+    try:
+        fields = dict(upgrade.with_causes(kind, fields))
+        if cls is RunSuspended:
+            fields["causes"] = {site: Cause(name) for site, name in fields["causes"].items()}
+        elif (name := fields.pop("cause", None)) is not None:
+            fields["cause"] = Cause(name)
+    except (AttributeError, KeyError, TypeError, ValueError) as err:
+        raise JournalError(f"invalid event {kind}: {err}", hint="it may be from a newer version of fedfleet") from err
     return load(cls, fields, table=kind)

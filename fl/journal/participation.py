@@ -11,15 +11,12 @@ import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection
 
+from fl.causes import Cause
 from fl.journal import events
 from fl.protocol import revocation
-from fl.protocol._causes import Cause, has_cause, with_cause
-
-LINGERED = with_cause("the quorum had answered", Cause.LINGERED)
-"""The reason of a round that ``round.linger_s`` closed."""
 
 NO_REPLY = "did not reply before the round closed"
-OFFLINE = with_cause("was offline", Cause.OFFLINE)
+OFFLINE = "was offline"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,6 +28,7 @@ class Absence:
     code: str
     """The failure code of the latest request."""
     reason: str
+    cause: Cause | None = None
 
 
 @dataclasses.dataclass(slots=True)
@@ -58,11 +56,11 @@ class Participation:
 
     def record_failure(self, event: events.ReplyFailed) -> None:
         """Mark a site as absent because its request failed."""
-        self._mark_absent(event.site, event.round, event.code, event.reason)
+        self._mark_absent(event.site, event.round, event.code, event.reason, event.cause)
 
     def record_revocation(self, event: events.SiteRevoked) -> None:
         """Mark a site as absent because it is revoked."""
-        self._mark_absent(event.site, event.round, revocation.CODE, revocation.REASON)
+        self._mark_absent(event.site, event.round, revocation.CODE, revocation.REASON, Cause.REVOKED)
 
     def new_revocations(
         self, number: int, online: Collection[str], revoked: Callable[[], Collection[str]]
@@ -95,16 +93,14 @@ class Participation:
         for site in self.absent.keys() & closed.survivors:
             del self.absent[site]
         # A Flower app's rounds have a phase. Its timeouts are journaled as failures.
-        is_closed_early = (
-            opened.phase or len(closed.survivors) >= opened.wanted or has_cause(closed.because, Cause.LINGERED)
-        )
+        is_closed_early = opened.phase or len(closed.survivors) >= opened.wanted or closed.cause is Cause.LINGERED
         for site in () if is_closed_early else closed.missing:
             if site not in failed and site not in unavailable:
                 self._mark_absent(site, closed.round, "silent", NO_REPLY)
         for site in [
             site
             for site, absence in self.absent.items()
-            if site in cohort and has_cause(absence.reason, Cause.OFFLINE, Cause.REVOKED)
+            if site in cohort and absence.cause in (Cause.OFFLINE, Cause.REVOKED)
         ]:
             del self.absent[site]  # it is online again, and the round did not need it
         self._count(cohort, unavailable)
@@ -112,7 +108,7 @@ class Participation:
         self.has_full_round |= is_full
         for site in self.selected - cohort if is_full else ():
             if site not in failed and site not in unavailable and site not in self.absent:
-                self._mark_absent(site, closed.round, "site_lost", OFFLINE)
+                self._mark_absent(site, closed.round, "site_lost", OFFLINE, Cause.OFFLINE)
             elif site in self.absent and self.absent[site].code == "silent":  # it was not slow, but has gone offline
                 self.absent[site] = dataclasses.replace(self.absent[site], code="site_lost")
 
@@ -122,6 +118,6 @@ class Participation:
             self.num_missed[site] += 1
             self.last_reasons[site] = self.absent[site].reason
 
-    def _mark_absent(self, site: str, number: int, code: str, reason: str) -> None:
+    def _mark_absent(self, site: str, number: int, code: str, reason: str, cause: Cause | None = None) -> None:
         earlier = self.absent.get(site)
-        self.absent[site] = Absence(earlier.since_round if earlier else number, code, reason)
+        self.absent[site] = Absence(earlier.since_round if earlier else number, code, reason, cause)

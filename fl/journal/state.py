@@ -8,14 +8,15 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from fl.causes import DECLINED, Cause
 from fl.journal import events
 from fl.journal._critical_path import CriticalPath
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
 from fl.metrics._estimates import Evidence
-from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.protocol.approval import is_pending
+from fl.protocol.tags import Tag, has_tag
 
 PROGRESS_EVENTS = (
     events.ModelInitialised,
@@ -71,7 +72,7 @@ class RoundState:
         evaluation: The federated evaluation, once it has been opened.
         evaluated: Finished evaluations by location, ``"sites"`` or ``"centre"``.
         strategy_values: The numbers and texts in a Flower strategy's state after the round.
-        declines: The reasons of the attempts that sites declined; see ``fl.aggregation.declines``.
+        declines: The causes of the attempts that sites declined; see ``fl.aggregation.declines``.
         spent_attempt: The latest attempt that was abandoned after unmasking may have been requested; 0 if none.
         histories: For each site whose update landed after a restore, the run's ``round_offset`` then.
         evaluating_sites: Set once the round is released; see ``RunState.release_round``.
@@ -91,7 +92,7 @@ class RoundState:
     evaluation: EvaluationState | None = None
     evaluated: dict[str, events.Evaluated] = dataclasses.field(default_factory=dict)
     strategy_values: dict[str, Any] = dataclasses.field(default_factory=dict)
-    declines: list[str] = dataclasses.field(default_factory=list)
+    declines: list[Cause] = dataclasses.field(default_factory=list)
     spent_attempt: int = 0
     histories: dict[str, int] = dataclasses.field(default_factory=dict)
     evaluating_sites: tuple[str, ...] | None = None
@@ -241,7 +242,7 @@ class RunState:
                 if self.round_offset:
                     self.round(event.round).histories[event.site] = self.round_offset
                 self._participation(event.round).absent.pop(event.site, None)
-                if (wait := self.waits.get(event.site)) and not is_pending(wait.reason):
+                if (wait := self.waits.get(event.site)) and not is_pending(wait.cause):
                     del self.waits[event.site]
             case events.RunCreated() as event:
                 self.created, self.created_at, self.planned_rounds = event, record.time, event.rounds
@@ -317,7 +318,7 @@ class RunState:
                 self.round(event.round).extend(event)
             case events.SiteWaits() as event:
                 self.waits[event.site] = event
-                if has_cause(event.reason, Cause.DECIDED):
+                if event.cause is Cause.DECIDED:
                     self.never_trained.pop(event.site, None)
                     self.last_suspension = None
                 else:
@@ -390,16 +391,16 @@ class RunState:
         if any(closed.stage == "agree" for closed in entry.stages):
             self.spent += 1
             entry.spent_attempt = event.attempt
-        if has_cause(event.because, *DECLINED):
-            entry.declines.append(event.because)
-            self.declined_caps += has_cause(event.because, Cause.OVER_CAP)
+        if event.cause in DECLINED:
+            entry.declines.append(event.cause)
+            self.declined_caps += event.cause in (Cause.OVER_CAP, Cause.RANGE_AND_CAP)
 
     def _close(self, event: events.RoundClosed) -> None:
         entry = self.round(event.round)
         entry.closed = event
         if entry.opened:
             opened_s = self._opened_at.timestamp() if self._opened_at else 0.0
-            closed = {site for site, wait in self.waits.items() if wait.until_s > opened_s or is_pending(wait.reason)}
+            closed = {site for site, wait in self.waits.items() if wait.until_s > opened_s or is_pending(wait.cause)}
             participation = self._participation(event.round)
             participation.record_round(entry.opened[-1], event, failed=entry.failed, unavailable=closed)
 
@@ -438,7 +439,7 @@ class RunState:
     def has_no_evaluation(self) -> bool:
         """Whether a site has reported that the run's script does not evaluate, and no other site has evaluated."""
         warnings = (warning for known in self.data_warnings.values() for warning in known)
-        if not any(has_cause(warning, Cause.NO_EVALUATION) for warning in warnings):
+        if not any(has_tag(warning, Tag.NO_EVALUATION) for warning in warnings):
             return False
         evaluations = (entry.evaluated.get("sites") for entry in self.rounds.values())
         return not any(event and event.num_examples for event in evaluations)

@@ -6,12 +6,15 @@ Everything here therefore runs on reading, after that digest has been checked.
 
 from __future__ import annotations
 
+import contextlib
+import datetime
 import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.causes import PENDING, Cause, Reason
 from fl.metrics import direction_of
 
 POSITION_FINGERPRINT = "older-release"
@@ -25,6 +28,112 @@ _LOWER_IS_BETTER = re.compile(
     r"loss|error|perplexity|mse|mae|brier|deviance|mape|msle|entropy|hausdorff|distance"
     r"|(?<![a-z])(err|nll|bce|ece|wer|cer|fpr|fnr|mase|crps|hd95)(?![a-z])"
 )
+
+_TAG = re.compile(r" \[cause: [a-z_]{1,32}\]")
+_RETRY_TIME = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$")
+_DECLINES = {
+    Cause.OUT_OF_RANGE: r"exceeds the proposed ranges",
+    Cause.OVER_CAP: r"exceeds the counted cap",
+}
+_REPLY_WORDINGS = {
+    Cause.APPROVAL: r"waiting for the owner's approval",
+    Cause.DECIDED: r"^the owner has decided on the study$",
+    Cause.OWNER: r"^the owner has paused this site",
+    Cause.STATE_MISSING: r"(its state of round \d+|site state) is missing or damaged",
+    Cause.FAULT: r"the result would be wrong: ",
+    Cause.NO_ROOM: "",
+    Cause.DISK_FULL: r"be written to the site's disk|files to the site's disk|the site cannot write the reply"
+    r"|a disk is full or is not writable|the round needs .* of disk, and",
+    Cause.RESTARTED: r"restarted while it was",
+    Cause.TRAINING_WINDOW: r"outside hours\.|training window",
+    Cause.OFFLINE: r"^(was offline|is not online)$",
+    Cause.REVOKED: r"^the site is revoked",
+    Cause.RANGES: r"secagg\.(max_clip|wide)",
+    **_DECLINES,
+}
+"""By cause, the wording that earlier releases stored without a tag, if any. The first match counts."""
+_ATTEMPT_WORDINGS = {
+    **_DECLINES,
+    Cause.LOST_CONTRIBUTORS: "",
+    Cause.BUDGET_SPENT: r"^the privacy budget is spent$",
+    Cause.LINGERED: r"^the quorum had answered$",
+    Cause.ALL_SETTLED: r"^every site replied$",
+    Cause.DEADLINE: r"deadline",
+}
+_RUN_WORDINGS = {
+    Cause.FINAL_STEP: r"^all rounds are complete, but ",
+    Cause.NOT_FINITE: r"has non-finite values",
+    Cause.TRAINS_NOTHING: r"the run trains nothing: ",
+    Cause.LACKS_METRIC: r"evaluation\.best_by is .*, but the metrics are ",
+    Cause.STATE_MISSING: r"(its state of round \d+|site state) is missing or damaged",
+    Cause.NEEDS_UPGRADE: r" needs? an upgrade$",
+    Cause.UNAVAILABLE: r"online|training window|approval|needed sites|too few sites|crashed \d+ times",
+    Cause.UNWRITABLE: r"cannot write",
+}
+
+
+def with_causes(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
+    """Complete the fields of a journal's line. Up to 0.5.0, an event had its cause and its study only in its text."""
+    if kind == "run_suspended" and "causes" not in fields:
+        reasons = {site: reply_reason(text) for site, text in fields["reasons"].items()}
+        return fields | {
+            "reasons": {site: reason.text for site, reason in reasons.items()},
+            "causes": {site: reason.cause for site, reason in reasons.items() if reason.cause},
+            "studies": {site: reason.study for site, reason in reasons.items() if reason.study},
+        }
+    if "cause" in fields:
+        return fields
+    match kind:
+        case "site_waits":
+            reason = reply_reason(fields["reason"])
+            return fields | {"reason": reason.text, "cause": reason.cause, "study": reason.study}
+        case "reply_failed":
+            reason = reply_reason(fields["reason"])
+            return fields | {"reason": reason.text, "cause": reason.cause}
+        case "round_closed" | "round_abandoned":
+            return fields | {"because": _TAG.sub("", fields["because"]), "cause": attempt_cause(fields["because"])}
+        case "run_ended" if fields["status"] == "failed":
+            return fields | {"reason": _TAG.sub("", fields["reason"]), "cause": failure_cause(fields["reason"])}
+    return fields
+
+
+def reply_reason(stored: str) -> Reason:
+    """Return the facts in a stored text about why a site has failed, waits or is absent."""
+    until_s = None
+    if suffix := _RETRY_TIME.search(stored):
+        with contextlib.suppress(ValueError):  # an invalid date
+            until_s = datetime.datetime.fromisoformat(suffix[1]).timestamp()
+            stored = stored[: suffix.start()]
+    cause = _first_cause(stored, _REPLY_WORDINGS)
+    if cause is Cause.APPROVAL and _first_cause(stored, {Cause.UNMASKED: "own results would leave it unmasked"}):
+        cause = Cause.UNMASKED
+    study = re.search(r"\bstudy (\w+)", stored) if cause in PENDING else None
+    return Reason(_TAG.sub("", stored), cause, until_s=until_s, study=study[1] if study else "")
+
+
+def attempt_cause(stored: str) -> Cause | None:
+    """Return the cause in a stored text about why an attempt has ended."""
+    if all(_first_cause(stored, {cause: wording}) for cause, wording in _DECLINES.items()):
+        return Cause.RANGE_AND_CAP
+    return _first_cause(stored, _ATTEMPT_WORDINGS)
+
+
+def failure_cause(stored: str) -> Cause | None:
+    """Return the cause in a stored text about why a run has failed."""
+    return _first_cause(stored, _RUN_WORDINGS)
+
+
+def decline_cause(stored: str) -> str:
+    """Return the cause of a decline in a Flower app's counters, which up to 0.5.0 had its text instead."""
+    return attempt_cause(stored) or stored
+
+
+def _first_cause(stored: str, wordings: Mapping[Cause, str]) -> Cause | None:
+    untagged = _TAG.sub("", stored)
+    for cause, wording in wordings.items():
+        if f" [cause: {cause}]" in stored or (wording and re.search(wording, untagged)):
+            return cause
+    return None
 
 
 def with_best_direction(tables: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,9 @@ import itertools
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import Any, cast
 
+from fl.causes import Reason
 from fl.link import link_pb2 as link
 from fl.link import task_file
 from fl.system.files import storage_error
@@ -38,6 +40,17 @@ class ObjectFile:
     def reference(self) -> link.FileRef:
         """The value for an envelope's ``object_file``."""
         return link.FileRef(digest=self.digest, size_bytes=self.size_bytes)
+
+
+def set_reason(envelope: link.Envelope, reason: Reason) -> None:
+    """Add the facts of an error reply's reason to its envelope. The text is in Flower's head."""
+    if details := reason.details():
+        envelope.error.CopyFrom(link.ErrorDetails(**cast(dict[str, Any], details)))
+
+
+def reason_in(envelope: link.Envelope, text: str = "") -> Reason:
+    """Return an error reply's text with those facts in its envelope that are valid."""
+    return Reason.from_site(text, {field.name: value for field, value in envelope.error.ListFields()})
 
 
 def pack(

@@ -483,6 +483,7 @@ class Envelope(_message.Message):
     PREFETCH_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
     IS_QUERY_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """Flower's Message without its content, with its id"""
     stage: _builtins.str
@@ -505,6 +506,10 @@ class Envelope(_message.Message):
     def prefetch(self) -> Global___FileRef:
         """a model that a later message of this run will name, and that the site may download now"""
 
+    @_builtins.property
+    def error(self) -> Global___ErrorDetails:
+        """for an error reply"""
+
     def __init__(
         self,
         *,
@@ -515,14 +520,47 @@ class Envelope(_message.Message):
         prefetch: Global___FileRef | None = ...,
         stage: _builtins.str = ...,
         is_query: _builtins.bool = ...,
+        error: Global___ErrorDetails | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["object_file", b"object_file", "prefetch", b"prefetch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "object_file", b"object_file", "prefetch", b"prefetch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Envelope: _TypeAlias = Envelope  # noqa: Y015
+
+@_typing.final
+class ErrorDetails(_message.Message):
+    """The facts about an error reply for which Flower's Error has no field; see fl.causes.Reason."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    UNTIL_S_FIELD_NUMBER: _builtins.int
+    STUDY_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
+    """one of fl.causes.OF_SITES, or empty"""
+    until_s: _builtins.float
+    """for a temporary refusal: the Unix time from which the request may be repeated"""
+    study: _builtins.str
+    """the ID of the study that waits for its owner, or that the owner has refused"""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.str = ...,
+        until_s: _builtins.float | None = ...,
+        study: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_until_s", b"_until_s", "until_s", b"until_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_until_s", b"_until_s", "cause", b"cause", "study", b"study", "until_s", b"until_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__until_s: _TypeAlias = _typing.Literal["until_s"]  # noqa: Y015
+    _WhichOneofArgType__until_s: _TypeAlias = _typing.Literal["_until_s", b"_until_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__until_s) -> _WhichOneofReturnType__until_s | None: ...
+
+Global___ErrorDetails: _TypeAlias = ErrorDetails  # noqa: Y015
 
 @_typing.final
 class OpenExchange(_message.Message):

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.config import names
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 
 MAX_MODELS = 16
 MAX_REASON_CHARS = 300
@@ -15,8 +15,8 @@ MAX_DRIFTED, MAX_INPUT_CHARS = 10, 48
 """With these limits, the served models take at most a third of a report."""
 MAX_VERSION, MAX_COUNT, MAX_UNIX_TIME_S = 2**31 - 1, 2**63 - 1, 1e11
 STATES = ("", "waiting", "downloading", "loading", "shadow", "active", "refused", "failed", "rolled_back", "withdrawn")
-_SCHEMA_FAILURE = with_cause("its schema would break clients", Cause.SCHEMA_BREAKS)
-_SCHEMA_WAIT = with_cause("its new schema needs the owner's acceptance", Cause.SCHEMA_UNACCEPTED)
+_SCHEMA_FAILURE = with_tag("its schema would break clients", Tag.SCHEMA_BREAKS)
+_SCHEMA_WAIT = with_tag("its new schema needs the owner's acceptance", Tag.SCHEMA_UNACCEPTED)
 """The start of the reason for an undeclared change of the schema, and for a declared one."""
 
 

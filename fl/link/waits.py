@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol.tags import Tag, has_tag, with_tag
 
 Wait = Literal["", "limits", "upload", "supernode", "centre", "space", "blocked"]
 """``limits``: the owner's hours or budget. ``upload``: replies in transit. ``supernode``: the SuperNode's first call.
@@ -13,21 +13,21 @@ owner must fix."""
 
 LIMITS = "the owner's limits: "
 """Prefix of the text that a link reports while its owner's policy blocks work."""
-RUN_OVER = with_cause("the run is over", Cause.RUN_OVER)
+RUN_OVER = with_tag("the run is over", Tag.RUN_OVER)
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
 _SPACE = "disk space: "
 """Prefix of the text that a link reports while its state directory is full."""
-_DUPLICATE = with_cause("another machine uses this site's identity", Cause.DUPLICATE)
+_DUPLICATE = with_tag("another machine uses this site's identity", Tag.DUPLICATE)
 """The start of the gateway's messages to both machines."""
 _DUPLICATE_KEY = "fl-duplicate"
 """gRPC metadata of the ``Hello`` of a link that was last refused as a duplicate."""
 
-_WAITS: dict[Wait, Cause] = {
-    "limits": Cause.AWAITS_LIMITS,
-    "upload": Cause.AWAITS_UPLOAD,
-    "space": Cause.AWAITS_SPACE,
-    "supernode": Cause.AWAITS_SUPERNODE,
-    "centre": Cause.AWAITS_CENTRE,
+_WAITS: dict[Wait, Tag] = {
+    "limits": Tag.AWAITS_LIMITS,
+    "upload": Tag.AWAITS_UPLOAD,
+    "space": Tag.AWAITS_SPACE,
+    "supernode": Tag.AWAITS_SUPERNODE,
+    "centre": Tag.AWAITS_CENTRE,
 }
 
 
@@ -40,9 +40,9 @@ def kind_of(waits_for: str) -> Wait:
     """
     if not waits_for:
         return ""
-    return next((kind for kind, cause in _WAITS.items() if has_cause(waits_for, cause)), "blocked")
+    return next((kind for kind, tag in _WAITS.items() if has_tag(waits_for, tag)), "blocked")
 
 
 def undelivered(given_up: tuple[str, ...]) -> tuple[str, ...]:
     """Return the reasons of a report's ``given_up``, without those for replies that the centre no longer needed."""
-    return tuple(reason for reason in given_up if not has_cause(reason, Cause.RUN_OVER, Cause.NOT_NEEDED))
+    return tuple(reason for reason in given_up if not has_tag(reason, Tag.RUN_OVER, Tag.NOT_NEEDED))

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import datetime
 
+from fl.causes import Cause
 from fl.config import time_windows
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.serving import signing
 from fl.serving.release import DEFAULT_PROJECT, Release, SignedRelease
 
@@ -88,7 +89,8 @@ def _check_hours(policy: Policy, name: str, now: datetime.datetime) -> None:
     if not time_windows.is_open(allowed, now):
         reason = f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}"
         raise NotNowError(
-            with_cause(reason, Cause.TRAINING_WINDOW),
+            with_tag(reason, Tag.TRAINING_WINDOW),
             until_s=allows_work_s(policy, now),
             key=f"hours.{name}",
+            cause=Cause.TRAINING_WINDOW,
         )

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.causes import Cause, Reason
+from fl.protocol import revocation
 
 AWAITS_ROOM = "awaits_room"
 """The key with which a request allows that. Any other task fails at the start limit."""
@@ -22,16 +23,17 @@ AWAITED = {
 }
 """What a pod can wait for. Nothing else about the cluster leaves the site."""
 
-OFFLINE = with_cause("is not online", Cause.OFFLINE)
+OFFLINE = Reason("is not online", Cause.OFFLINE)
+REVOKED = Reason(revocation.REASON, Cause.REVOKED)
 MAX_NAMED_SITES = 3
 
 
-def reason_for(awaited: str) -> str:
+def reason_for(awaited: str) -> Reason:
     """Return the error with which a site postpones a task, for a key of ``AWAITED``."""
-    return with_cause(f"waits for {AWAITED[awaited]}", Cause.NO_ROOM)
+    return Reason(f"waits for {AWAITED[awaited]}", Cause.NO_ROOM)
 
 
-def describe(reasons: Mapping[str, str]) -> str:
+def describe(reasons: Mapping[str, Reason]) -> str:
     """Describe the sites that lack room, are offline or are revoked, given their reasons.
 
     Example:
@@ -44,11 +46,11 @@ def describe(reasons: Mapping[str, str]) -> str:
     return ", ".join(parts)
 
 
-def _words(reason: str) -> str:
+def _words(reason: Reason) -> str:
     """Return fixed words, because a site may send any text."""
-    if has_cause(reason, Cause.REVOKED):
+    if reason.cause is Cause.REVOKED:
         return "is revoked"
-    if not has_cause(reason, Cause.NO_ROOM):
+    if reason.cause is not Cause.NO_ROOM:
         return "is offline"
-    known = {reason_for(key): words for key, words in AWAITED.items()}
-    return f"waits for {known.get(reason, 'room in its cluster')}"
+    known = {reason_for(key).text: words for key, words in AWAITED.items()}
+    return f"waits for {known.get(reason.text, 'room in its cluster')}"

@@ -1,17 +1,14 @@
 """How a site reports that a study waits for its owner's approval.
 
-It sends a temporary refusal with ``Cause.APPROVAL``. A centre without approvals takes it for the start of a training
-window, and so waits too.
+It sends a temporary refusal with one of the causes in ``fl.causes.PENDING``, and with the ID of the study.
 """
 
 from __future__ import annotations
 
-import re
-
-from fl.protocol._causes import Cause, has_cause, split_retry_time, study_of, with_cause, without_causes
+from fl import causes
 
 PENDING = "waiting for the owner's approval"
-DECIDED = with_cause("the owner has decided on the study", Cause.DECIDED)
+DECIDED = "the owner has decided on the study"
 """The reason with which a journal records the end of such a wait."""
 
 _UNDECLARED = "undeclared selection of rows"
@@ -34,17 +31,11 @@ def probe_interval_s(waited_s: float) -> float:
     return min(max(waited_s / 10, MIN_PROBE_INTERVAL_S), MAX_PROBE_INTERVAL_S)
 
 
-def is_pending(reason: str) -> bool:
-    """Return whether the reason of a temporary refusal is a missing approval."""
-    return has_cause(reason, Cause.APPROVAL)
+def is_pending(cause: causes.Cause | None) -> bool:
+    """Return whether the cause of a temporary refusal is a missing approval."""
+    return cause in causes.PENDING
 
 
 def pending_causes(reason: str) -> str:
-    """Return the end of such a refusal, which says what needs the approval; empty if it does not say."""
-    match = re.search(r"\bstudy \w+[^:]*: (.+)", split_retry_time(without_causes(reason))[0])
-    return match[1] if match else ""
-
-
-def pending_study(reason: str) -> str:
-    """Return the ID of the study that such a refusal names; empty if it names none."""
-    return study_of(reason) if is_pending(reason) else ""
+    """Return the end of such a refusal, which says what needs the approval; empty if it does not say. For display."""
+    return reason.partition(": ")[2]

@@ -5,18 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
-from fl.protocol._causes import Cause, has_cause
-
 Spans = tuple[tuple[float, float], ...]
 """Training windows as (start, end) in Unix time, ascending."""
 
 WINDOW_CHANGED = "its training window has changed and is open now"
 """The reason with which a journal records that a site's refusal no longer applies."""
-
-
-def is_window_refusal(reason: str) -> bool:
-    """Return whether a site's temporary refusal is due to its training windows, and not to a budget."""
-    return has_cause(reason, Cause.TRAINING_WINDOW)
 
 
 def first_overlap_s(

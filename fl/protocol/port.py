@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, Protocol, runtime_checkable
 
 from fl.arrays import ArrayFile, Arrays
+from fl.causes import Cause, Reason
 from fl.protocol.hours import Spans
 from fl.protocol.release import Release
 from fl.secagg.sidevector import EVALUATION as EVALUATION
@@ -53,11 +54,20 @@ class Failure:
         reason: One human-readable line.
         until_s: The Unix time from which the site is available again, if the only obstacle is its training window or
             a daily quota. Such a reply does not count as a failure.
+        cause: Set if the run treats this failure specially.
+        study: The ID of the study that waits for its owner, or that the owner has refused.
     """
 
     code: str
     reason: str
     until_s: float | None = None
+    cause: Cause | None = None
+    study: str = ""
+
+    @classmethod
+    def of(cls, code: str, reason: Reason) -> Failure:
+        """Return the failure with a reason's text and facts."""
+        return cls(code=code, reason=reason.text, until_s=reason.until_s, cause=reason.cause, study=reason.study)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +86,7 @@ class Reply:
         payload: The site's message for this stage of secure aggregation.
         vector: The masked vector, whole or in chunks of bytes; valid as long as ``arrays``.
         failure: Set if there is no result; the fields before ``report`` are then meaningless.
+        refusal_cause: The cause of a refusal that is in ``payload``, whose signed format has no field for it.
         warnings: Data warnings, redacted so that they may leave the site; see ``fl.data.data_warnings``.
         fingerprint: The fingerprint of the data that the site read; see ``fl.tasks.data.fingerprints``.
         release: What the reply discloses, for the site's egress log. It is never sent to the centre.
@@ -91,6 +102,7 @@ class Reply:
     payload: bytes = b""
     vector: Pieces | None = None
     failure: Failure | None = None
+    refusal_cause: Cause | None = None
     warnings: tuple[str, ...] = ()
     fingerprint: str = ""
     release: Release | None = dataclasses.field(default=None, compare=False)

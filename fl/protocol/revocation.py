@@ -6,13 +6,12 @@ from collections.abc import Callable, Collection
 from typing import Protocol, runtime_checkable
 
 from fl.errors import RefusedError
-from fl.protocol._causes import Cause, with_cause
 
 METADATA = ("fl-revoked", "1")
 """Trailing gRPC metadata of a refusal. A site erases its work for this mark alone, and never for a text or a status."""
 CODE = "site_revoked"
 """The failure code in a run's journal."""
-REASON = with_cause("the site is revoked", Cause.REVOKED)
+REASON = "the site is revoked"
 
 
 class RevokedError(RefusedError):

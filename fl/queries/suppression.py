@@ -24,7 +24,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
 from fl.metrics import _examples, pooled, requested_name, score_bins
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
 from fl.tasks.data.units import _protected_people
@@ -38,9 +38,9 @@ STATISTICS = (
     "they are reported as 0 and added to a larger count, and rare numbers may be replaced by common ones, "
     "so the statistics are approximate"
 )
-CLASSES = with_cause(
+CLASSES = with_tag(
     "such a class is counted as the largest one, so balanced class weights and class counts are approximate",
-    Cause.MERGED_CLASSES,
+    Tag.MERGED_CLASSES,
 )
 METRICS = "a metric of classes may therefore omit this site, be named as approximate, or have no value"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Sequence
 
-from fl.protocol._causes import DECLINED, Cause, has_cause
+from fl.causes import DECLINED
+from fl.protocol.tags import Tag, has_tag
 from fl.report import waiting
 from fl.report.concern import Concern
 from fl.report.condition import remedy
@@ -115,7 +116,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         step = "To see the values in its data, run at the site: fl data inspect"
         if group.message in _assigned_gpu.WARNINGS:
             step = "To test its GPU, run at the site: fl site conformance; for a simulation: fl site selftest"
-        elif has_cause(group.message, Cause.STATE_RESET):
+        elif has_tag(group.message, Tag.STATE_RESET):
             step = "For the model of an undisturbed run, start a new run"
         yield Concern(
             level="warning",
@@ -160,7 +161,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             do=f"{done}. It cannot be resumed: {run.resume_disabled}",
         )
     elif run.status == "failed":
-        fix = remedy(run.reason or "", run.rounds_committed, facts.summary, is_app=bool(run.app))
+        fix = remedy(run.cause, run.rounds_committed, facts.summary, is_app=bool(run.app))
         steps = f"{fix.first_step or 'fix the cause'}, then {'resume the run' if fix.resumes else 'start a new run'}"
         yield Concern(
             level="error",
@@ -209,7 +210,7 @@ def _site_concerns(facts: Facts) -> Iterator[Concern]:
 
 def _round_concerns(facts: Facts) -> Iterator[Concern]:
     abandoned = [(entry.number, attempt) for entry in facts.rounds for attempt in entry.attempts if attempt.abandoned]
-    abandoned = [(number, attempt) for number, attempt in abandoned if not has_cause(attempt.because or "", *DECLINED)]
+    abandoned = [(number, attempt) for number, attempt in abandoned if attempt.cause not in DECLINED]
     if abandoned:
         number, attempt = abandoned[-1]
         yield Concern(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING, Literal
 
-from fl.protocol._causes import Cause, has_cause
+from fl.causes import Cause
 from fl.report.formatting import names
 
 if TYPE_CHECKING:
@@ -135,24 +135,24 @@ class Remedy:
     """What to do before resuming or starting a new run; empty if only the run's error says that."""
 
 
-def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app: bool) -> Remedy:
+def remedy(cause: Cause | None, rounds_done: int, summary: RunSummary | None, *, is_app: bool) -> Remedy:
     """Return the remedy for a failed run.
 
     Args:
-        reason: The run's error.
+        cause: The cause of the run's error, if it has one.
         rounds_done: The number of committed rounds.
         summary: The run's findings, if there are any.
         is_app: Whether it is a Flower app.
     """
-    if has_cause(reason, Cause.FINAL_STEP):
+    if cause is Cause.FINAL_STEP:
         return Remedy(True, "fix the cause at the site, or add --without SITE to finish without it")
-    if has_cause(reason, Cause.NOT_FINITE):  # resuming would aggregate the same updates
+    if cause is Cause.NOT_FINITE:  # resuming would aggregate the same updates
         return Remedy(False, "lower the learning rates, leave out a faulty site or use a robust strategy")
-    if has_cause(reason, Cause.TRAINS_NOTHING, Cause.LACKS_METRIC):
+    if cause in (Cause.TRAINS_NOTHING, Cause.LACKS_METRIC):
         return Remedy(False, "fix the run file or the task")
-    if has_cause(reason, Cause.STATE_MISSING):
+    if cause is Cause.STATE_MISSING:
         return Remedy(True, "have the owners restore that state, or add --reset-missing-state to continue without it")
-    if has_cause(reason, Cause.NEEDS_UPGRADE):
+    if cause is Cause.NEEDS_UPGRADE:
         return Remedy(True, "upgrade those sites")
     code = summary.failure_codes[0] if summary and summary.failure_codes else ""
     if code == "overdue" and not rounds_done:  # a resumed run has the same limit
@@ -161,4 +161,4 @@ def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app:
         return Remedy(True, FIRST_STEPS[code])
     if code == "not_finite" or (code in RUN_FAULTS and not rounds_done):
         return Remedy(False, f"fix the {'app' if is_app else 'run file, the task'} or the sites' data")
-    return Remedy(bool(rounds_done or code or has_cause(reason, Cause.UNAVAILABLE, Cause.UNWRITABLE)))
+    return Remedy(bool(rounds_done or code or cause in (Cause.UNAVAILABLE, Cause.UNWRITABLE)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ def reset_sites(state: RunState) -> list[str]:
     return sorted(
         site
         for site, warnings in state.data_warnings.items()
-        if any(has_cause(warning, Cause.STATE_RESET) for warning in warnings)
+        if any(has_tag(warning, Tag.STATE_RESET) for warning in warnings)
     )
 
 

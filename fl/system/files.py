@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from fl.causes import Cause
 from fl.errors import BusyError, ConfigError, StorageError
 from fl.system._handles import open_descriptor
 
@@ -98,6 +99,7 @@ def storage_error(path: Path, err: OSError) -> StorageError:
         f"cannot write {path}: {err.strerror or err}{left}",
         hint="free some disk space, then continue a run with fl run resume" if err.errno in _DISK_FULL_ERRNOS else None,
         public="a disk is full or is not writable" if err.errno in _DISK_FULL_ERRNOS else None,
+        cause=Cause.UNWRITABLE,
     )
 
 

@@ -16,9 +16,9 @@ from fl.errors import ConfigError, FaultError, StorageError
 from fl.metrics import combining, not_finite, pooled, score_bins
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations, round_metrics
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import Request
+from fl.protocol.tags import Tag, with_tag
 from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
@@ -279,7 +279,7 @@ def _masked_evaluation(job: WorkerJob, operation: Train) -> tuple[dict[str, floa
         raise
     except Exception as err:  # a user's task may raise anything
         problem = f"the evaluation failed, so the metrics omit this site: {disclosure.redact_error(err)}"
-        problem = with_cause(problem, Cause.NOT_EVALUATED)
+        problem = with_tag(problem, Tag.NOT_EVALUATED)
         data_warnings.warn(problem, public=problem)
         return {round_metrics.FAILED: 1}, ""
     listed = job.training.metrics or ()

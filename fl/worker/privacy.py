@@ -290,7 +290,7 @@ def expand_to_layout(arrays: Arrays, names: Sequence[str], vector: F64, num_exam
 def redact_failure(err: Exception, failure: Failure, site: str) -> Failure:
     """Redact a failure in a private run, keeping only the text of refusals and of errors in the run file.
 
-    Any other text could depend on a record.
+    Any other text, and its cause, could depend on a record.
     """
     if isinstance(err, BudgetSpentError):
         return Failure(code=private_sum.BUDGET_SPENT, reason=f"refused by the policy of site {site}: {failure.reason}")
@@ -298,4 +298,4 @@ def redact_failure(err: Exception, failure: Failure, site: str) -> Failure:
         return dataclasses.replace(failure, code="refused")
     if isinstance(err, ConfigError) or (isinstance(err, TaskError) and err.public == err.message):
         return failure
-    return dataclasses.replace(failure, reason="the task failed; see the site's log for the cause")
+    return dataclasses.replace(failure, reason="the task failed; see the site's log for the cause", cause=None)

@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fl.arrays import Arrays, Layout, named_blocks
+from fl.causes import Cause
 from fl.data import data_warnings
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.terms import Terms
@@ -29,7 +30,7 @@ from fl.secagg import differencing
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
-from fl.secagg.errors import ModelMismatchError, PolicyDifferenceError
+from fl.secagg.errors import ModelMismatchError, PolicyDifferenceError, PolicyError, RangeError, WeightError
 from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.local import Reply as SiteReply
 from fl.secagg.policy import SitePolicy
@@ -188,7 +189,23 @@ def answer_securely(
     if reply.withheld:
         names = ", ".join(dict.fromkeys(name.removeprefix(EVALUATION) for name in reply.withheld))
         data_warnings.log_once(f"site {site}: the run does not ask for these metrics: {names:.500}")
-    return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal)
+    return Reply(
+        site=site,
+        request=request,
+        payload=reply.payload,
+        vector=reply.vector,
+        refusal_cause=refusal_cause(reply.refused),
+        release=refusal,
+    )
+
+
+def refusal_cause(err: BaseException | None) -> Cause | None:
+    """Return the cause of a refusal of the protocol, if it is about the ranges or the cap."""
+    if isinstance(err, RangeError):
+        return Cause.OUT_OF_RANGE
+    if isinstance(err, WeightError):
+        return Cause.OVER_CAP
+    return Cause.RANGES if isinstance(err, PolicyError) and err.key == "secagg.max_clip" else None
 
 
 def _public_rounding_key(request: Request, site: str) -> bytes:

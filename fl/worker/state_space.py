@@ -11,6 +11,7 @@ import math
 import shutil
 from pathlib import Path
 
+from fl.causes import Cause
 from fl.console import human_bytes
 from fl.errors import StorageError
 from fl.system import disk
@@ -138,4 +139,5 @@ def _disk_error(problem: str, needed_bytes: int, available_bytes: int, fix: str)
         hint=fix,
         public=f"{problem}; its owner can {fix}; {_SEE_LOG}",
         code=DISK_TOO_SMALL,
+        cause=Cause.DISK_FULL,
     )

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Protocol
 
 from fl.arrays import SMALL_BYTES
+from fl.causes import Cause
 from fl.errors import StorageError, TaskError
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.site_state import StateRef
+from fl.protocol.tags import Tag, with_tag
 from fl.system._file_errors import reading, writing
 from fl.system.files import open_atomic, sync_directory
 from fl.worker.state_draft import LARGE_BYTES, Draft
@@ -261,5 +262,5 @@ def reset_warning(ref: StateRef) -> str:
     """
     problem = f"its state of round {ref.round} is missing or damaged"
     if not ref.may_reset:
-        raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
-    return with_cause(f"{problem}, so it continues with an empty state", Cause.STATE_RESET)
+        raise TaskError(problem, public=True, code="state_missing", cause=Cause.STATE_MISSING)
+    return with_tag(f"{problem}, so it continues with an empty state", Tag.STATE_RESET)

@@ -22,15 +22,14 @@ import numpy as np
 
 from fl import disclosure
 from fl.arrays import Arrays, Layout, _shared_vector, vector_of
+from fl.causes import DECLINED
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.access import BLANK_ROWS_WARNING
-from fl.errors import StorageError
 from fl.policy import analysis_checks, request_checks
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
-from fl.protocol._causes import DECLINED, Cause, has_cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.contributors import TOKEN
@@ -53,7 +52,6 @@ from fl.queries.evaluation import Evaluation
 from fl.secagg import differencing
 from fl.secagg.errors import PolicyError
 from fl.system import _assigned_gpu
-from fl.system._file_errors import lacks_space
 from fl.tasks.base import Site, Task
 from fl.tasks.data import fingerprints
 from fl.tasks.interface.site import use_site
@@ -65,7 +63,7 @@ from fl.worker import initial_model, releases, site_state
 from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Result, WorkerJob
-from fl.worker.state_space import DISK_TOO_SMALL
+from fl.worker.secagg import refusal_cause
 from fl.worker.state_store import StateStore, StoredAnswers
 from fl.worker.state_versions import Outlook, Version
 
@@ -309,7 +307,7 @@ class Worker:
         if contribution.token:
             reply = dataclasses.replace(reply, report={**reply.report, TOKEN: contribution.token})
         refusal = reply.release.refusal if reply.release else ""
-        if kept and refusal and not has_cause(refusal, *DECLINED):
+        if kept and refusal and reply.refusal_cause not in DECLINED:
             kept.erase()  # the update itself may be the cause
         elif kept and kept.is_reused:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
@@ -333,11 +331,8 @@ class Worker:
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
             reason = disclosure._with_location(reason, err)
-        if isinstance(err, StorageError) and (lacks_space(err) or err.code == DISK_TOO_SMALL):
-            reason = with_cause(reason, Cause.DISK_FULL)
-        elif isinstance(err, PolicyError) and err.key == "secagg.max_clip":
-            reason = with_cause(reason, Cause.RANGES)
-        failure = Failure(code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=reason)
+        cause = refusal_cause(err) or disclosure.public_cause(err)
+        failure = Failure(code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=reason, cause=cause)
         if privacy_terms(request) is None:
             return failure
         from fl.worker.privacy import redact_failure

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.suspension import SuspendedError
 from fl.arrays import Arrays
+from fl.causes import Cause
 from fl.errors import RunError
 from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal
@@ -115,8 +116,8 @@ class BaseEngine(abc.ABC):
         checkpoint.verify(self.journal)
 
     def _fail(self, error: RunError) -> None:
-        self._end("failed", error.message)
+        self._end("failed", error.message, error.cause)
 
-    def _end(self, status: str, reason: str) -> None:
+    def _end(self, status: str, reason: str, cause: Cause | None = None) -> None:
         spool.discard_sums(self.journal)
-        self.journal.append(events.RunEnded(status=status, reason=reason))
+        self.journal.append(events.RunEnded(status=status, reason=reason, cause=cause))

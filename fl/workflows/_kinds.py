@@ -39,7 +39,7 @@ class AnalysisEngine(BaseEngine):
             if not self.state.measured:
                 run_analysis(self.exchange, self.config, self.credentials)
         except (InputError, RunError) as err:
-            self._end("failed", err.message_with_hint)
+            self._end("failed", err.message_with_hint, err.cause)
             raise
 
     def _finish(self) -> str:

@@ -9,9 +9,9 @@ from fl import disclosure
 from fl.errors import FaultError, RunError
 from fl.journal import upgrade
 from fl.journal.state import RunState
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import FetchBase, Initialise, InitialStep, Ping, operation_of
 from fl.protocol.port import Failure, Reply
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 
 
@@ -37,11 +37,11 @@ class ValueChecks:
         if reply.failure:
             return reply
         for warning in reply.warnings:
-            if self._is_new and has_cause(warning, Cause.UNDECIDED_VALUE):
+            if self._is_new and has_tag(warning, Tag.UNDECIDED_VALUE):
                 self._refusals[reply.site] = warning
         reads_no_values = Ping | Initialise | FetchBase | InitialStep
         if reply.site not in self._refusals or isinstance(operation_of(reply.request), reads_no_values):
             return reply
         fault = FaultError(self._refusals[reply.site], public=True)
-        failure = Failure(code="task_failed", reason=disclosure.redact_error(fault))
+        failure = Failure(code="task_failed", reason=disclosure.redact_error(fault), cause=fault.cause)
         return Reply(site=reply.site, request=reply.request, failure=failure)

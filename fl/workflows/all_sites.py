@@ -32,8 +32,8 @@ from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.missing_state import MissingStateError
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile
+from fl.causes import Cause
 from fl.errors import RunError, TooFewSitesError
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import Operation, Ping
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
@@ -131,7 +131,10 @@ class AllSites:
                 attempt(sites, self._reasons)
             self._pending -= set(sites) - self._reasons.keys()
             if self._reasons:
-                raise TooFewSitesError(f"not all sites have answered{list_reasons(self._reasons)}")
+                raise TooFewSitesError(
+                    f"not all sites have answered{list_reasons(self._reasons)}",
+                    cause=self._exchange.cause_of_lack(self._reasons),
+                )
 
         self._repeats_others = repeats_others
         while self._pending:
@@ -224,7 +227,7 @@ class AllSites:
             self._omit(exchange.unavailable(self._pending - awaited))
         if self._needs_overlap and not exchange.have_common_window(awaited):
             if self._is_binding and has_final_steps(exchange, self._config):
-                raise TooFewSitesError(NO_OVERLAP)
+                raise TooFewSitesError(NO_OVERLAP, cause=Cause.UNAVAILABLE)
             self._continue_without(exchange.unavailable(awaited))  # no wait would bring them all together
         elif awaited and (self._needs_overlap or exchange.unavailable(self._pending).keys() == self._pending):
             try:
@@ -276,9 +279,9 @@ class AllSites:
         awaited = sorted(self.awaited & sites.keys())
         if awaited and self._is_binding:
             without = " ".join(f"--without {site}" for site in awaited[:3])
-            message = with_cause(f"all rounds are complete, but a final step has failed: {cause}", Cause.FINAL_STEP)
+            message = f"all rounds are complete, but a final step has failed: {cause}"
             hint = f"fix the cause, then fl run resume; or finish with fl run resume {without}"
-            raise StepFailedError(TooFewSitesError(message, hint=hint, code="final_step"))
+            raise StepFailedError(TooFewSitesError(message, hint=hint, code="final_step", cause=Cause.FINAL_STEP))
         self._continue_without(sites)
 
     def _continue_without(self, sites: Mapping[str, str]) -> None:
@@ -291,7 +294,9 @@ class AllSites:
         self.omitted |= sites
         self._pending -= sites.keys()
         if sites and self._fixed_because:
-            raise TooFewSitesError(f"{self._fixed_because}{list_reasons(self.omitted)}")
+            raise TooFewSitesError(
+                f"{self._fixed_because}{list_reasons(self.omitted)}", cause=self._exchange.cause_of_lack(self.omitted)
+            )
 
 
 class AllSitesRunner(Runner):

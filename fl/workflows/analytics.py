@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING, Any, Literal
 from fl import seeding
 from fl.aggregation import cohort, content_split, data_checks, private
 from fl.aggregation.aggregator import LINGER_S, Aggregator
+from fl.aggregation.data_checks import failure_of_problems
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
+from fl.causes import Cause
 from fl.config import load, share_or_count, to_dict
 from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
@@ -32,9 +34,8 @@ from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
 from fl.metrics._estimates import Intervals
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData, Ping
-from fl.protocol.port import Failure
+from fl.protocol.tags import Tag, with_tag
 from fl.queries import Evaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.runfile import RunConfig
@@ -63,9 +64,7 @@ BlockingProblem = Literal["refused", "unreadable"] | None
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
-_OWN_UNITS = with_cause(
-    "each model's loss is in units of its own target_std; compare mae or rmse instead", Cause.OWN_UNITS
-)
+_OWN_UNITS = with_tag("each model's loss is in units of its own target_std; compare mae or rmse instead", Tag.OWN_UNITS)
 _CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
 
 
@@ -193,7 +192,7 @@ def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, a
         shortfall = max(analytics.aggregator.quorum, min_sites) - len(answers.ready)
         # An interactive readiness check reports a closed training window like any other obstacle.
         if (section.question != "readiness" or section.wait_for_sites) and 0 < shortfall <= len(closed):
-            raise TooFewSitesError(with_cause("too few sites are within their training windows", Cause.UNAVAILABLE))
+            raise TooFewSitesError("too few sites are within their training windows", cause=Cause.UNAVAILABLE)
 
     def is_excused(_sites: Sequence[str], max_wait: Window) -> bool:
         return exchange.await_hours("the query", closed, max_wait, needed=shortfall)
@@ -377,7 +376,7 @@ class Analytics:
         operation = CheckData(with_counts=with_counts) if needs else Ping()
         for reply in self.aggregator.ask(operation, asked, answers.without):
             if needs and (problems := reply.report.get(needs)):
-                failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
+                failure = failure_of_problems(problems)
                 self.aggregator.exclude(reply, failure, answers.without)
             else:
                 answers.ready[reply.site] = reply.report
@@ -491,7 +490,7 @@ class Analytics:
             found = self.run(EvaluateModels(files, prepare), answers).value
         except TooFewSitesError as err:
             if problem := _class_problem(tasks):
-                raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}") from err
+                raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}", cause=err.cause) from err
             raise
         models = list(found["models"])
         self._evaluated = _first_passes(files, found)

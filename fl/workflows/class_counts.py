@@ -18,8 +18,8 @@ from fl.errors import RunError
 from fl.journal import events
 from fl.metrics import pooled
 from fl.protocol import metric_parts
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import CountClasses
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 from fl.workflows.workflow import Runner
 
@@ -84,7 +84,7 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
 
 def _check_balanced(counts: Sequence[int], site_warnings: Mapping[str, Sequence[str]]) -> None:
     """Refuse to balance the classes if the sites suppress all counts of one, which would then keep the weight 1."""
-    is_suppressed = any(has_cause(text, Cause.MERGED_CLASSES) for texts in site_warnings.values() for text in texts)
+    is_suppressed = any(has_tag(text, Tag.MERGED_CLASSES) for texts in site_warnings.values() for text in texts)
     if is_suppressed and any(counts) and not all(counts):
         raise RunError(
             f'training.class_weights is "balanced", but class {list(counts).index(0)} (counting from 0) cannot be '

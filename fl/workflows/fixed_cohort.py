@@ -12,16 +12,16 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from fl.aggregation.aggregator import Aggregator, Sum
-from fl.aggregation.data_checks import format_warnings
+from fl.aggregation.data_checks import failure_of_problems, format_warnings
 from fl.aggregation.exchange import Window
 from fl.aggregation.transport import list_reasons
+from fl.causes import Cause
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol._room import OFFLINE
 from fl.protocol.operations import CheckData
-from fl.protocol.port import Failure, Reply
+from fl.protocol.port import Reply
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.workflows._retry import CohortPolicy
@@ -71,19 +71,19 @@ class FixedCohortRunner(Runner):
         exchange.await_sites("the analysis", returning=listed, needed=max(minimum, exchange.config.min_online))
         candidates = sorted(set(listed) or exchange.online())
         enrolled = set() if listed else set(expected_sites.load(self._journal.directory))
-        excluded = dict.fromkeys(sorted(enrolled.difference(candidates)), OFFLINE)
+        excluded = dict.fromkeys(sorted(enrolled.difference(candidates)), OFFLINE.text)
         self._needed = max(minimum, share_or_count(self._quorum, len(candidates)))
 
         def check(sites: Sequence[str]) -> Sequence[str]:
             for reply in self._aggregator.ask(CheckData(with_counts=False), sites, excluded):
                 self._checks[reply.site] = reply
                 if problems := reply.report.get("refused"):
-                    failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
+                    failure = failure_of_problems(problems)
                     self._aggregator.exclude(reply, failure, excluded)
             if not excluded.keys().isdisjoint(sites):
                 sites = [site for site in sites if site not in excluded]
                 if len(sites) < self._needed:
-                    raise TooFewSitesError(with_cause("too few sites are ready", Cause.UNAVAILABLE))
+                    raise TooFewSitesError("too few sites are ready", cause=Cause.UNAVAILABLE)
             return sites
 
         return self._policy(0, candidates, excluded).retry(exchange, check), excluded
@@ -109,7 +109,7 @@ class FixedCohortRunner(Runner):
             for site in cohort:
                 excluded.pop(site, None)
             absent = set(cohort).difference(available)
-            excluded.update(dict.fromkeys(sorted(absent), OFFLINE) | exchange.unavailable(absent))
+            excluded.update(dict.fromkeys(sorted(absent), OFFLINE.text) | exchange.unavailable(absent))
             refusals.clear()
             return available
 
@@ -144,6 +144,7 @@ class FixedCohortRunner(Runner):
             return TooFewSitesError(
                 f"sum {number} of the analysis needs all {counted(len(sites), 'site')} of its first sum{detail}",
                 hint="when they are all available, fl run resume starts the fit again",
+                cause=Cause.UNAVAILABLE,
             )
         able = len(sites) - len(reasons)
         shortfall = f", but {f'only {able}' if able else 'none'} can take part" if able < self._needed else ""
@@ -151,4 +152,5 @@ class FixedCohortRunner(Runner):
             f"the analysis needs {counted(self._needed, 'site')}{shortfall}{detail}",
             hint="fix the cause"
             + (", or choose the sites with round.sites or analysis.quorum" if able else " and start again"),
+            cause=self._exchange.cause_of_lack(reasons),
         )

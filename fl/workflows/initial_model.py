@@ -33,12 +33,12 @@ from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.private import SET_MODEL, UNPROTECTED_MODEL
 from fl.aggregation.transport import list_reasons
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
+from fl.causes import Cause
 from fl.config import share_or_count
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import spool
 from fl.journal.event_log import load_config
 from fl.protocol import operations
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import DescribeModel, Initialise, Operation, SendIdentical
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
@@ -276,7 +276,7 @@ class InitialModel:
             sites = self._cohort(online, excluded)
             if len(sites) < MIN_SITES:
                 problem = f"{counted(len(sites), 'site')} can take part, but secure aggregation needs {MIN_SITES}"
-                raise TooFewSitesError(with_cause(problem + list_reasons(excluded), Cause.UNAVAILABLE))
+                raise TooFewSitesError(problem + list_reasons(excluded), cause=Cause.UNAVAILABLE)
             num_excluded = len(excluded)
             try:
                 compared = self._sums.compare(build, outline, sites, excluded)
@@ -439,7 +439,7 @@ class InitialModel:
 
         def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
             if failures >= exchange.config.attempts:
-                raise TooFewSitesError(err.message, hint="the journal records each site's error")
+                raise TooFewSitesError(err.message, hint="the journal records each site's error", cause=err.cause)
 
         return CohortPolicy(self._online, is_excused, on_failure).retry(exchange, attempt)
 

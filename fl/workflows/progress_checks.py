@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from fl.aggregation.transport import list_reasons
+from fl.causes import Cause
 from fl.errors import RunError
 from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, combining, loss_name, pooled
 from fl.protocol import contributors
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import IS_IDLE
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 
 WARM_UP_ROUNDS = 1
@@ -49,8 +50,8 @@ def check_model(state: RunState, number: int, last_round: int) -> None:
 
 
 def _trains_nothing(finding: str) -> RunError:
-    message = with_cause(f"the run trains nothing: {finding}", Cause.TRAINS_NOTHING)
-    return RunError(message, hint=_TRAINING_HINT, code="trains_nothing")
+    message = f"the run trains nothing: {finding}"
+    return RunError(message, hint=_TRAINING_HINT, code="trains_nothing", cause=Cause.TRAINS_NOTHING)
 
 
 def has_evaluated(state: RunState) -> bool:
@@ -97,7 +98,7 @@ def check_masked_evaluation(config: RunConfig, state: RunState, number: int) -> 
     if any(cause in contributors.CAUSES for cause in evaluated.undefined.values()):  # some site has examples
         return
     warnings = ((site, warning) for site in total.survivors for warning in state.data_warnings.get(site, ()))
-    failures = {site: warning for site, warning in warnings if has_cause(warning, Cause.NOT_EVALUATED)}
+    failures = {site: warning for site, warning in warnings if has_tag(warning, Tag.NOT_EVALUATED)}
     check_empty_evaluation(config, state, number - 1, failures if total.failed_evaluations else {})
 
 
@@ -114,7 +115,8 @@ def check_best_by(config: RunConfig, state: RunState, *, sites_evaluate: bool) -
     is_first = min(counts, default=0) == 1
     if is_first and any(event.undefined.get(metric) == pooled.MERGED_BINS for event in events):
         raise RunError(
-            with_cause(f"evaluation.best_by is {metric}, but {pooled.MERGED_BINS}", Cause.LACKS_METRIC),
+            f"evaluation.best_by is {metric}, but {pooled.MERGED_BINS}",
+            cause=Cause.LACKS_METRIC,
             hint="name auroc, brier or loss instead",
             code="lacks_metric",
             key="evaluation.best_by",
@@ -122,7 +124,8 @@ def check_best_by(config: RunConfig, state: RunState, *, sites_evaluate: bool) -
     is_approximate = metric == "auroc" and APPROXIMATE_AUROC in names
     if is_first and names and metric not in names and not is_approximate:
         raise RunError(
-            with_cause(f"evaluation.best_by is {metric}, but the metrics are {', '.join(names)}", Cause.LACKS_METRIC),
+            f"evaluation.best_by is {metric}, but the metrics are {', '.join(names)}",
+            cause=Cause.LACKS_METRIC,
             hint=combining.absence(metric, names) or "name one of these, or have the task report it",
             code="lacks_metric",
             key="evaluation.best_by",

@@ -39,6 +39,7 @@ from fl.aggregation.overrides import strategy_options
 from fl.aggregation.plain import PlainCollector
 from fl.aggregation.variables import Broadcast, check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
+from fl.causes import DECLINED, Cause
 from fl.config import load, share_or_count, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import RunError, TooFewSitesError
@@ -53,7 +54,6 @@ from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import Evaluate
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
@@ -286,6 +286,7 @@ class Engine(BaseEngine):
                     f"the columns cannot be scaled, because the statistics for [data] are unavailable: {err.message}",
                     hint="correct what the sites report; if they may not release statistics, set task.scale",
                     code="no_statistics",
+                    cause=err.cause,
                     key="task.scale",
                 ) from err
         return self.state.measured.agreed if self.state.measured else {}
@@ -388,6 +389,7 @@ class Engine(BaseEngine):
                         round=number,
                         attempt=opened.attempt,
                         because=reason,
+                        cause=collected.cause,
                         survivors=survivors,
                         missing=missing,
                     )
@@ -398,12 +400,13 @@ class Engine(BaseEngine):
                     round=number,
                     attempt=opened.attempt,
                     because=reason,
+                    cause=collected.cause,
                     landed=answered,
                     quorum=opened.quorum,
                 )
             )
             # The collector limits these attempts.
-            if has_cause(reason, Cause.OUT_OF_RANGE, Cause.OVER_CAP, Cause.LOST_CONTRIBUTORS):
+            if collected.cause in (*DECLINED, Cause.LOST_CONTRIBUTORS):
                 log.info("round %d is masked again, because %s", number, reason)
                 continue
             if self._would_fail_again(entry, opened):
@@ -443,11 +446,9 @@ class Engine(BaseEngine):
             details += f"; {first_site}: {entry.failed[first_site].reason}"
         details += self.exchange._explain_minimum(answered)
         return TooFewSitesError(
-            with_cause(
-                f"round {opened.round}: {answered} of {opened.quorum} needed sites answered "
-                f"in {counted(len(entry.opened), 'attempt')}{details}",
-                Cause.UNAVAILABLE,
-            ),
+            f"round {opened.round}: {answered} of {opened.quorum} needed sites answered "
+            f"in {counted(len(entry.opened), 'attempt')}{details}",
+            cause=Cause.UNAVAILABLE,
             hint=self._failure_hint(entry),
         )
 
@@ -614,7 +615,7 @@ class Engine(BaseEngine):
                 site
                 for site, failure in evaluation.failed.items()
                 if failure is not retried.get(site)
-                and not (is_interruption(failure) or has_cause(failure.reason, Cause.DISK_FULL))
+                and not (is_interruption(failure) or failure.cause is Cause.DISK_FULL)
             }
             return sorted(set(cohort).difference(evaluation.landed, failed))
 
@@ -622,7 +623,7 @@ class Engine(BaseEngine):
             closed = exchange.closed()
             self._ask_evaluation(number, [site for site in sites if site not in closed], {})
             if len(evaluation.landed) < quorum:
-                raise TooFewSitesError(f"too few sites have evaluated round {number}")
+                raise TooFewSitesError(f"too few sites have evaluated round {number}", cause=Cause.UNAVAILABLE)
 
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
             missing = set(sites).difference(evaluation.landed, exchange.not_awaited)

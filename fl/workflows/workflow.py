@@ -138,7 +138,7 @@ class Runner:
 
         def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
             if failures >= exchange.config.attempts:
-                raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint) from err
+                raise TooFewSitesError(f"{purpose}: {err.message}", hint=hint, cause=err.cause) from err
 
         return CohortPolicy(choose, is_excused, on_failure).retry(exchange, attempt)
 

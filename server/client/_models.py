@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from fl.errors import ConfigError
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import ModelQuery
@@ -88,7 +88,7 @@ class ModelMethods(Connection):
         try:
             self._get(dict[str, Any], _artifact_path(alias, digest), **_scope(project))
         except ConfigError as err:
-            if not has_cause(err.message, Cause.NO_ARTIFACT):
+            if not has_tag(err.message, Tag.NO_ARTIFACT):
                 raise
             return False
         return True

@@ -7,10 +7,10 @@ from typing import Any
 from rich.table import Table
 
 from fl import console
+from fl.causes import DECLINED, Cause
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
 from fl.metrics import CLIPPED_LOSS, main_metric
-from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.protocol.approval import DECIDED, is_pending, pending_causes
 from fl.report import formatting
 from fl.report.summary import RunSummary
@@ -40,18 +40,18 @@ def line(record: Record) -> str | None:
                 return text
             sent, base_size = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
             return f"{text}: {sent} are exchanged, a frozen base of {base_size} is not (sha256 {event.base[:16]})"
-        case events.RoundAbandoned() as event if has_cause(event.because, *DECLINED):
+        case events.RoundAbandoned() as event if event.cause in DECLINED:
             return f"round {event.round}: masking again, because {event.because}"
         case events.RoundAbandoned() as event:
             sites = formatting.plural(event.landed, "site")
             return f"round {event.round}: {sites} answered, {event.quorum} needed; trying again"
         case events.ReplyFailed() as event:
             return f"round {event.round}: {event.site} failed: {event.reason}"
-        case events.SiteWaits() as event if event.attempt == 0 and is_pending(event.reason):
+        case events.SiteWaits() as event if event.attempt == 0 and is_pending(event.cause):
             why = pending_causes(event.reason)
             line = f"waiting for approval by {event.site}{why and ': '}{why}"
             return line if event.until_s > record.time.timestamp() else None
-        case events.SiteWaits() as event if has_cause(event.reason, Cause.DECIDED):
+        case events.SiteWaits() as event if event.cause is Cause.DECIDED:
             return f"{event.site}: {DECIDED}"
         case events.SiteWaits() as event:
             return f"round {event.round}: {event.site} is waiting: {event.reason}"

@@ -8,10 +8,10 @@ from typing import Any
 
 from fl.aggregation.transport import list_reasons
 from fl.config import share_or_count
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.report.formatting import names
 
-OFFLINE = with_cause("is not online", Cause.OFFLINE)
+OFFLINE = with_tag("is not online", Tag.OFFLINE)
 MAX_NAMES = 20
 
 

@@ -12,7 +12,7 @@ from fl.errors import ConfigError, RunError
 from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, combining
 from fl.metrics._estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting, result
 from fl.report._evidence import tables
 from fl.system.text import counted
@@ -75,9 +75,9 @@ def judge(
         _check_same_examples(found)
     models, verdicts = found["models"], []
     # Losses in different units are never compared unless the stored result states those units.
-    has_own_units = any(has_cause(warning, Cause.OWN_UNITS) for warning in found.get("warnings", ()))
+    has_own_units = any(has_tag(warning, Tag.OWN_UNITS) for warning in found.get("warnings", ()))
     has_units = not has_own_units or any("loss_unit" in entry for entry in models)
-    warnings = [warning for warning in found.get("warnings", ()) if not has_cause(warning, Cause.OWN_UNITS)]
+    warnings = [warning for warning in found.get("warnings", ()) if not has_tag(warning, Tag.OWN_UNITS)]
     for where, name, bound in gate.bounds():
         verdict = _verdict(model, models, where, name, bound, has_units)
         if gate._needs_interval(where, name):
@@ -153,8 +153,8 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
 
 def _without_overlap(verdict: Verdict, gate: Gate) -> Verdict:
     """Fail a verdict whose evaluation set may contain training examples. Its warnings have the cause and the fix."""
-    doubts = [warning for warning in verdict.warnings if has_cause(warning, Cause.OVERLAP)]
-    if all(gate.assume_unchanged_data and has_cause(warning, Cause.UNKNOWN_DATA) for warning in doubts):
+    doubts = [warning for warning in verdict.warnings if has_tag(warning, Tag.OVERLAP)]
+    if all(gate.assume_unchanged_data and has_tag(warning, Tag.UNKNOWN_DATA) for warning in doubts):
         return verdict
     return dataclasses.replace(verdict, holds=False, wanted=f"{verdict.wanted} on examples that were not trained on")
 
@@ -174,7 +174,7 @@ def _with_coverage(verdict: Verdict, coverage: Coverage, needed: int) -> Verdict
 def _votes_verdict(votes: Votes, found: Mapping[str, Any], min_sites: float | None) -> Verdict:
     """Count the votes. A selected site that did not vote counts as a no, unless ``min_sites`` lets it be offline."""
     coverage = Coverage.of(found, {})
-    non_voters = sum(not min_sites or not has_cause(reason, Cause.OFFLINE) for reason in coverage.missing.values())
+    non_voters = sum(not min_sites or not has_tag(reason, Tag.OFFLINE) for reason in coverage.missing.values())
     total, yes = coverage.num_present + non_voters, found["yes"]
     needed = share_or_count(votes.at_least, total)
     verdict = Verdict(

@@ -18,7 +18,7 @@ from fl.flower.wire import node_auth
 from fl.flower.wire._base import base_digest
 from fl.link import link_pb2 as link
 from fl.protocol import handshake
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from server.gateway.direct.mailboxes import DirectMessage, Mailbox
 from server.registry.sites import Admitted
 
@@ -136,7 +136,7 @@ class Node:
         """Refuse a call that belongs to a request, unless runs may use the node."""
         self.check_not_quarantined()
         if not self.gets_requests:
-            raise RefusedError(with_cause(f"site {self.site} has another revision than the centre", Cause.NOT_NEEDED))
+            raise RefusedError(with_tag(f"site {self.site} has another revision than the centre", Tag.NOT_NEEDED))
 
     def unanswered(self, message_id: str) -> DirectMessage:
         """Return an unanswered message of this node.
@@ -148,7 +148,7 @@ class Node:
             return message
         self._check_recovered()
         reason = f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered"
-        raise RefusedError(with_cause(reason, Cause.NOT_NEEDED))
+        raise RefusedError(with_tag(reason, Tag.NOT_NEEDED))
 
     def run_of_file(self, message_id: str, digest: str) -> int:
         """Return the run of a file that this node may download.
@@ -176,7 +176,7 @@ class Node:
         """Refuse a request about a run in which this node has no message."""
         if not self.has_message(run_id):
             self._check_recovered()
-            raise RefusedError(with_cause(f"site {self.site} has no message of run {run_id}", Cause.NOT_NEEDED))
+            raise RefusedError(with_tag(f"site {self.site} has no message of run {run_id}", Tag.NOT_NEEDED))
 
 
 class Nodes:

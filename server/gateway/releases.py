@@ -11,7 +11,7 @@ from fl.errors import RefusedError
 from fl.link import assignments
 from fl.link import link_pb2 as link
 from fl.link.chunks import Piece
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from server.gateway import store_access
 from server.gateway.files import Files
 from server.gateway.nodes import Node
@@ -65,7 +65,7 @@ class ReleaseDelivery:
         path = await self._read(releases.file_for, self._home, admitted.site, ask.digest)
         if path is None:
             reason = f"the centre has no release with the file {printable(ask.digest, 16)} for this site"
-            raise RefusedError(with_cause(reason, Cause.NO_ARTIFACT))
+            raise RefusedError(with_tag(reason, Tag.NO_ARTIFACT))
         async with contextlib.aclosing(files.stream(path, ask, admitted.site, 0)) as pieces:
             async for piece in pieces:
                 if node.is_quarantined:

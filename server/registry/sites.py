@@ -25,8 +25,8 @@ from fl.config import check_site_name
 from fl.errors import ConfigError, RefusedError
 from fl.link.identity import RENEW_AT
 from fl.link.report import from_json
-from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.revocation import RevokedError
+from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
@@ -327,7 +327,7 @@ class Registry:
                 raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site rejoin {site}")
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
-            self.revoke_credentials(session, row, with_cause(message, Cause.REVOKED))
+            self.revoke_credentials(session, row, with_tag(message, Tag.REVOKED))
 
     def rename(self, site: str, new: str) -> None:
         """Change a site's ID. It must enrol again with new keys, because Flower registers a node key only once.
@@ -394,7 +394,7 @@ class Registry:
             found: Admitted | RefusedError
             if certificate.ended_s is not None or row.state not in ("active", "quarantined"):
                 reason = certificate.ended_why or f"the site {row.id} is {row.state}"
-                is_revoked = row.state == "revoked" or has_cause(certificate.ended_why, Cause.REVOKED)
+                is_revoked = row.state == "revoked" or has_tag(certificate.ended_why, Tag.REVOKED)
                 error = RevokedError if is_revoked else RefusedError
                 found = error(f"{reason}; {rejoin_hint(row.id)}")
             else:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 from typing import Any
 
+from fl.causes import DECLINED
 from fl.journal import events
 from fl.journal.state import Record
 
@@ -26,6 +27,8 @@ class Attempt:
     """Why it was abandoned; empty if it was not."""
     is_postponed: bool = False
     """Whether a site was outside its training window, or lacked its owner's approval."""
+    is_declined: bool = False
+    """Whether sites declined it, so that it is repeated although nothing has failed."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -71,5 +74,6 @@ class Timing:
             case events.RoundAbandoned() as event if last:
                 last.ended_s = record.time.timestamp()
                 last.abandoned = event.because or "too few sites answered"
+                last.is_declined = event.cause in DECLINED
             case events.RoundsDiscarded() | events.RunEnded(status="completed"):
                 self.attempts = []

@@ -54,9 +54,9 @@ APP_SUMMARY = ("resume_disabled", "round_offset", "epsilon", "is_secure", "waiti
 MAX_INTEGER = 2**31 - 1
 """Limit of PostgreSQL's integer columns. A Flower app may plan any number of rounds."""
 
-COLUMNS = ("outcome", "code", "reason", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
+COLUMNS = ("outcome", "code", "reason", "cause", "at_s", "waited_s", "size_bytes", "num_examples", "report", "until_s")
 
-_NO_REPLY = dict.fromkeys(COLUMNS) | {"code": "", "reason": "", "size_bytes": 0, "report": ""}
+_NO_REPLY = dict.fromkeys(COLUMNS) | {"code": "", "reason": "", "cause": "", "size_bytes": 0, "report": ""}
 
 
 @dataclasses.dataclass(slots=True)
@@ -313,9 +313,11 @@ class Ingest:
                 entry = self._round(session, event.round)
                 entry.state, entry.closed_s, entry.survivors = "closed", at_s, len(event.survivors)
                 entry.because = storable_text(event.because[:64])
+                entry.cause = event.cause or ""
             case events.RoundAbandoned():
                 entry = self._round(session, event.round)
                 entry.state, entry.because = "abandoned", storable_text(event.because[:64])
+                entry.cause = event.cause or ""
             case events.RoundCommitted():
                 entry = self._round(session, event.round)
                 entry.state, entry.committed_s, entry.fold_s = "committed", at_s, event.fold_s
@@ -386,6 +388,7 @@ class Ingest:
             entry.received_bytes = sum(row["size_bytes"] for key, row in self._replies.items() if key[0] == event.round)
             session.add(entry)
         entry.state, entry.attempts, entry.because, entry.stage = "open", event.attempt, "", ""
+        entry.cause = ""
         entry.online, entry.cohort = event.online, len(event.cohort)
         entry.wanted = min(event.wanted, MAX_INTEGER)
         entry.quorum = min(event.quorum, MAX_INTEGER)
@@ -498,7 +501,7 @@ def _reply_columns(event: events.Event) -> dict[str, Any]:
         case events.UpdateLanded():
             sizes = {"size_bytes": event.size_bytes, "num_examples": storable_count(event.num_examples)}
             report = storable_report(event.report)
-            return {"code": "", "reason": "", "waited_s": event.waited_s, "report": report, **sizes}
+            return {"code": "", "reason": "", "cause": "", "waited_s": event.waited_s, "report": report, **sizes}
         case events.EvaluationLanded():
             return {
                 "waited_s": event.waited_s,
@@ -511,10 +514,17 @@ def _reply_columns(event: events.Event) -> dict[str, Any]:
             return {
                 "code": storable_text(event.code[:32]),
                 "reason": storable_text(event.reason),
+                "cause": event.cause or "",
                 "waited_s": event.waited_s,
             }
         case events.SiteWaits():
-            return {"code": "", "reason": storable_text(event.reason), "waited_s": 0.0, "until_s": event.until_s}
+            return {
+                "code": "",
+                "reason": storable_text(event.reason),
+                "cause": event.cause or "",
+                "waited_s": 0.0,
+                "until_s": event.until_s,
+            }
         case events.UpdateDropped():
             return {"waited_s": None, "size_bytes": 0, "num_examples": None, "report": ""}
         case _:

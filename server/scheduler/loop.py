@@ -44,13 +44,14 @@ from typing import Literal
 from sqlalchemy import exists, select
 from sqlalchemy.orm import Session
 
+from fl.causes import Cause
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
 from fl.flower.wire._retries import is_refused_start
 from fl.flower.wire.control import Control, FlowerRun, _FailedError
 from fl.journal import _live, events
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.system._backoff import backoff_s
 from fl.system._hangs import Hang
 from fl.workflows.analytics import RESULT
@@ -236,7 +237,7 @@ class Controller:
             try:
                 self._step(run)
             except JournalError as err:
-                self.transitions.move(run, "fail", err.message)
+                self.transitions.move(run, "fail", err.message, cause=err.cause)
             except _SUPERLINK_ERRORS as err:
                 self._submissions.disconnect()
                 superlink_error = err
@@ -271,7 +272,7 @@ class Controller:
         elif end_event and end_event.status == "stopped":
             self.transitions.stop(run, end_event.reason)
         elif end_event:
-            self._abort(run, watched, "fail", end_event.reason)
+            self._abort(run, watched, "fail", end_event.reason, end_event.cause)
         else:
             has_begun = seen.started_line >= run.from_line
             if has_begun and run.state == "starting":
@@ -315,7 +316,7 @@ class Controller:
     def _end_app(self, run: Run, watched: _Watched, found: FlowerRun) -> bool:
         """End a Flower app's run if SuperLink shows that it did not crash, and return whether it does."""
         has_begun = watched.ingest.seen.started_line >= run.from_line
-        is_transient = has_cause(found.details, Cause.UNWRITABLE) or is_refused_start(found.details)
+        is_transient = has_tag(found.details, Tag.UNWRITABLE) or is_refused_start(found.details)
         if found.state == "stopped" and run.flower_run not in (watched.asked_to_end, watched.inherited):
             self.transitions.move(run, "stop", "it was stopped in SuperLink")
         elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and not is_transient:
@@ -340,7 +341,7 @@ class Controller:
         crashes = 1 if progress_line > watched.progress_line else watched.crashes + 1
         if crashes >= MAX_CRASHES:
             reason = f"crashed {crashes} times in round {done + 1}, last cause: {reason}"
-            self._abort(run, watched, "fail", with_cause(reason, Cause.UNAVAILABLE))
+            self._abort(run, watched, "fail", reason, Cause.UNAVAILABLE)
             return
         log.info("run %s was interrupted: %s", run.name, reason)
         self.transitions.move(run, "died", reason)
@@ -357,8 +358,8 @@ class Controller:
             watched.full = line, now_s
         waited_s = now_s - watched.full[1]
         if waited_s >= _space.wait_s(run):
-            reason = with_cause(f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}", Cause.UNWRITABLE)
-            self._abort(run, watched, "fail", reason)
+            reason = f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}"
+            self._abort(run, watched, "fail", reason, Cause.UNWRITABLE)
             return
         _live.mark_full(self._journal(run), watched.full[1])
         if not _space.is_full(self.home.path):
@@ -382,7 +383,9 @@ class Controller:
         self._ingest(run, watched)
         self._abort(run, watched, "ended", run.reason)
 
-    def _abort(self, run: Run, watched: _Watched, trigger: Literal["fail", "ended"], reason: str) -> None:
+    def _abort(
+        self, run: Run, watched: _Watched, trigger: Literal["fail", "ended"], reason: str, cause: Cause | None = None
+    ) -> None:
         """End a run that has not completed. Unless it is paused, register the model that a Flower app has stored."""
         journal, seen, registered = self._journal(run), watched.ingest.seen, []
 
@@ -390,7 +393,7 @@ class Controller:
             if watched.app and seen.final_model and row.state != "paused":
                 registered.append(models.register(session, row, journal, seen, now_s=self.now()))
 
-        self.transitions.move(run, trigger, reason, then=register)
+        self.transitions.move(run, trigger, reason, cause=cause, then=register)
         for model in filter(None, registered):
             models._detach(model, journal)
             self.live.publish("model", str(model.number), project=run.project, run=run.name)
@@ -437,7 +440,7 @@ class Controller:
                 if now_s >= watched.restart_at_s:
                     self._start(run, watched)
             except JournalError as err:
-                self.transitions.move(run, "fail", err.message)
+                self.transitions.move(run, "fail", err.message, cause=err.cause)
 
     def _start(self, run: Run, watched: _Watched) -> None:
         """Submit a run to SuperLink, once its journal's lock is free."""
@@ -488,7 +491,7 @@ class Controller:
             if isinstance(err, StorageError) or _space.is_full(self.home.path):
                 self._handle_crash(run, watched, err.message)
             else:
-                self.transitions.move(run, "fail", err.message)
+                self.transitions.move(run, "fail", err.message, cause=err.cause)
             return
         self.transitions.set(run, flower_run=str(flower_run_id), app_digest=digest)
         log.info("run %s was submitted to SuperLink as %d", run.name, flower_run_id, extra={"run_id": flower_run_id})

@@ -56,6 +56,7 @@ def adopt(store: Store, folder: Path, *, with_models: bool = True) -> list[str]:
                 kind="run",
                 state=status,
                 reason=state.ended.reason if state.ended else "its journal was imported from the runs directory",
+                cause=(state.ended and state.ended.cause) or "",
                 config=json.dumps(stored_paths.contract(config, folder.resolve().parent), sort_keys=True),
                 submitted_by=CONTROLLER_ACTOR.who,
                 submitted_s=state.created_at.timestamp(),

@@ -12,9 +12,9 @@ from sqlalchemy import bindparam, func, select, update
 from sqlalchemy.orm import Session
 
 from fl.aggregation import cohort
+from fl.causes import Cause
 from fl.config import load
 from fl.config.names import printable
-from fl.protocol._causes import Cause, has_cause
 from fl.runfile import RoundConfig
 from server.events.hub import EventHub
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
@@ -65,6 +65,7 @@ class Transitions:
         trigger: Trigger,
         reason: str = "",
         *,
+        cause: Cause | None = None,
         then: Callable[[Session, Run], object] = lambda session, row: None,
         **changes: Any,
     ) -> bool:
@@ -74,6 +75,7 @@ class Transitions:
             run: The run as it was read. It is updated in place.
             trigger: The event.
             reason: Human-readable cause.
+            cause: The cause of a failure, if it has one.
             then: Further work for the same transaction.
             changes: Other columns to set.
 
@@ -89,8 +91,9 @@ class Transitions:
             to = TRANSITIONS.get(before, {}).get(trigger)  # a deleted run has no transitions
             if to is None:
                 return False
-            if to == "failed" and has_cause(reason, Cause.UNAVAILABLE):
-                reason = _with_outdated_sites(session, row, reason)
+            if to == "failed" and cause in (Cause.UNAVAILABLE, Cause.FINAL_STEP):
+                reason, cause = _with_outdated_sites(session, row, reason, cause)
+            row.cause = cause or ""
             row.state, row.reason, row.changed_s = to, reason, self.now()
             row.finished_s = self.now() if to in FINISHED else None
             for key, value in changes.items():
@@ -108,7 +111,7 @@ class Transitions:
             then(session, row)
         if to == "failed":
             _log.warning("run %s failed: %s", run.name, printable(reason, MAX_APP_REASON_CHARS))
-        run.state, run.reason = to, reason
+        run.state, run.reason, run.cause = to, reason, cause or ""
         for key, value in changes.items():
             setattr(run, key, value)
         self.live.publish("run", run.name, project=run.project, state=to, reason=reason)
@@ -169,7 +172,9 @@ def expected(session: Session, run: Run) -> int:
     return max(1, len(cohort.plan(config, eligible, (), seed=0).cohort))
 
 
-def _with_outdated_sites(session: Session, run: Run, reason: str) -> str:
+def _with_outdated_sites(session: Session, run: Run, reason: str, cause: Cause) -> tuple[str, Cause]:
     """Name a run's sites that need an upgrade, because its ServerApp took them for offline."""
     sites = site_revisions.outdated(session, run.run_file.get("round", {}).get("sites") or None)
-    return f"{reason}; {site_revisions.describe(sites)}" if sites else reason
+    if not sites:
+        return reason, cause
+    return f"{reason}; {site_revisions.describe(sites)}", Cause.NEEDS_UPGRADE if cause is Cause.UNAVAILABLE else cause

@@ -11,12 +11,13 @@ import dataclasses
 from collections.abc import Collection, Mapping
 
 from fl.aggregation._wait_rule import Availability, Decision, Requirement, Wait, decide
+from fl.causes import Cause
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
-from fl.protocol import _room, revocation
-from fl.protocol._causes import Cause, has_cause
-from fl.protocol.approval import is_pending, pending_study
-from fl.protocol.hours import Spans, is_window_refusal, next_s
+from fl.protocol import _room
+from fl.protocol.approval import is_pending
+from fl.protocol.hours import Spans, next_s
+from fl.protocol.tags import Tag, has_tag
 from fl.system._backoff import backoff_s
 from server.scheduler.stored_wait import MAX_STORED_SITES, StoredWait
 
@@ -67,7 +68,7 @@ class WaitCondition:
         event, now_s = self.event, fleet.now_s
         spans = {site: self._availability(site, fleet) for site in event.reasons}
         closed = [site for site in spans if next_s(spans[site], least_s=event.overlap_s, now_s=now_s) > now_s]
-        undecided = [site for site in closed if is_pending(event.reasons[site])]
+        undecided = [site for site in closed if is_pending(event.causes.get(site))]
         self.reopened = sorted(event.opens_s.keys() - set(closed))
         decision = self._decide(spans, len(undecided), now_s)
         is_over = self._has_further_site(fleet) or not isinstance(decision, Wait)
@@ -75,8 +76,8 @@ class WaitCondition:
         absent = {}
         if event.cause == "sites" or not spans:
             cause = "sites"
-            absent = {site: event.reasons[site] if site in fleet.online else _room.OFFLINE for site in closed}
-            absent |= dict.fromkeys(fleet.revoked.intersection(closed), revocation.REASON)
+            absent = {site: event.reason_of(site) if site in fleet.online else _room.OFFLINE for site in closed}
+            absent |= dict.fromkeys(fleet.revoked.intersection(closed), _room.REVOKED)
         until_s = event.resume_by_s or None
         if isinstance(decision, Wait) and cause == "training_window":
             until_s = decision.until_s
@@ -109,21 +110,21 @@ class WaitCondition:
 
     def _availability(self, site: str, fleet: FleetSnapshot) -> Spans | None:
         """Return when a site is expected to accept the run's requests; ``None`` for always."""
-        report, reason, now_s = fleet.reports.get(site, SiteReport()), self.event.reasons[site], fleet.now_s
+        report, reason, now_s = fleet.reports.get(site, SiteReport()), self.event.reason_of(site), fleet.now_s
         if self.event.cause == "sites":
-            lacks_room = report.lacks_room and has_cause(reason, Cause.NO_ROOM)
+            lacks_room = report.lacks_room and reason.cause is Cause.NO_ROOM
             return None if self._accept(site, site in fleet.online and not lacks_room, now_s) else ()
         has_new_policy = report.policy_changed_s > self._suspended_s
-        if is_pending(reason):
-            is_listed = report.has_approvals and pending_study(reason) in (report.pending_studies or ())
+        if is_pending(reason.cause):
+            is_listed = report.has_approvals and reason.study in (report.pending_studies or ())
             return None if self._accept(site, not is_listed or has_new_policy or site in fleet.gone, now_s) else ()
         if site not in self.event.opens_s:
             return report.hours
-        is_about_window = is_window_refusal(reason)
+        is_about_window = reason.cause is Cause.TRAINING_WINDOW
         if is_about_window and next_s(report.hours, least_s=self.event.overlap_s, now_s=now_s) > now_s:
             self._confirmed.add(site)
             return report.hours  # the owner may have moved the window
-        is_limited = report.hours is None and has_cause(report.waits_for, Cause.AWAITS_LIMITS)
+        is_limited = report.hours is None and has_tag(report.waits_for, Tag.AWAITS_LIMITS)
         if self._accept(site, not is_limited and (is_about_window or has_new_policy), now_s):
             return report.hours
         opens_s = self.event.opens_s[site]

@@ -13,7 +13,6 @@ from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
 from fl.link.report import ROUTE_REFUSED, SiteReport, from_json
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.handshake import REVISION
 from fl.system._formatting import join_names
 from server.store.tables import Site
@@ -37,7 +36,7 @@ def outdated(session: Session, among: Collection[str] | None = None) -> list[str
 def describe(sites: Sequence[str]) -> str:
     """Return the clause that names sites which need an upgrade."""
     verb = "needs" if len(sites) == 1 else "need"
-    return with_cause(f"{join_names(sites)} {verb} an upgrade", Cause.NEEDS_UPGRADE)
+    return f"{join_names(sites)} {verb} an upgrade"
 
 
 def is_stated(site: Site, revision: int, release: str, *, is_route_refused: bool) -> bool:

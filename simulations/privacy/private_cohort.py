@@ -31,9 +31,9 @@ from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.metrics import weighted_mean
 from fl.protocol import private_sum
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Train
 from fl.protocol.port import Failure, Reply, Request
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
@@ -151,7 +151,7 @@ class BatchedCohort:
         if errors and not any(warning.endswith(COUNTS_AS_ZERO) for warning in engine.state.warnings):
             engine.exchange.warn(f"{errors[0].public}; {COUNTS_AS_ZERO}")
         for warning in warnings:
-            is_sent = has_cause(warning.public or "", Cause.NO_ACCURACY)
+            is_sent = has_tag(warning.public or "", Tag.NO_ACCURACY)
             is_sent |= warning.public == data_warnings._RESTARTS_KEEP
             (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))

@@ -14,12 +14,12 @@ from pathlib import Path
 import numpy as np
 
 from fl import seeding
+from fl.causes import DECLINED
 from fl.errors import ConfigError, JournalError
 from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config, read
 from fl.journal.state import Record, RunState
-from fl.protocol._causes import DECLINED, has_cause
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.site_names import NumberedSiteNames
@@ -262,11 +262,11 @@ def _attempts(records: Sequence[Record]) -> list[Attempt]:
             answered[event.round, event.attempt].update(event.survivors)
         elif isinstance(event, events.ReplyFailed) and event.phase in ("train", "secagg"):
             failures = failed.get((event.round, event.attempt), {})  # a masked query has no round
-            failures[event.site] = Failure(code=event.code, reason=event.reason)
-        elif isinstance(event, events.RoundAbandoned) and has_cause(event.because, *DECLINED):
+            failures[event.site] = Failure(code=event.code, reason=event.reason, cause=event.cause)
+        elif isinstance(event, events.RoundAbandoned) and event.cause in DECLINED:
             # The simulated sites must decline too, because that widens the ranges of the next attempt.
             failures = failed[event.round, event.attempt]
-            absent = {site for site, failure in failures.items() if not has_cause(failure.reason, *DECLINED)}
+            absent = {site for site, failure in failures.items() if failure.cause not in DECLINED}
             answered[event.round, event.attempt].update(set(found[-1].opened.cohort) - absent)
     return [
         dataclasses.replace(entry, answered=frozenset(answered[entry.opened.round, entry.opened.attempt]))

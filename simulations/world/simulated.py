@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from fl.arrays import Layout, VectorArrays, vector_of
+from fl.causes import Cause
 from fl.config import SITE_NAME, unknown
 from fl.data.site_naming import site_names
 from fl.errors import ConfigError, FLError
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, InitialStep, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
@@ -173,11 +173,11 @@ class SimulatedWorld:
             return RequestOutcome(facts=attack) if attack else IMMEDIATE
         opens_s = self.equipment.opens_s(name, now_s)
         if opens_s is not None:
-            reason = with_cause(
-                f"outside the site's training window: {_next_window_text(opens_s)}", Cause.TRAINING_WINDOW
-            )
+            reason = f"outside the site's training window: {_next_window_text(opens_s)}"
             cost = self.equipment.cost(name, samples=0, down_bytes=0, up_bytes=0)
-            failure = Failure(code="refused", reason=reason, until_s=START_TIME_S + opens_s)
+            failure = Failure(
+                code="refused", reason=reason, until_s=START_TIME_S + opens_s, cause=Cause.TRAINING_WINDOW
+            )
             return RequestOutcome(seconds=cost.seconds, failure=failure)
         is_training = request.phase == "train" or request.stage == MASK_STAGE
         number, code, operation = request.round, "task_failed", operation_of(request)

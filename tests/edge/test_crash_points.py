@@ -14,6 +14,7 @@ from edge.home import Home
 from edge.site import prepare
 from edge.spool import studies
 from fl import cli
+from fl.flower.wire.messages import reason_of
 from fl.protocol.approval import is_pending
 from fl.protocol.study import Study
 from fl.system import task_confinement
@@ -123,7 +124,7 @@ def site(tmp_path, record_property):
 
 
 def pending_study(site):
-    assert is_pending(site.ask().error.reason)
+    assert is_pending(reason_of(site.ask().error).cause)
     (entry,) = store.pending(site.home)
     return entry.id
 

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from edge.spool.inbox import APP_KEPT_S, RUN_KEPT_S
+from fl.causes import Reason
 from fl.errors import RefusedError
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
@@ -21,7 +22,7 @@ def node(tmp_path):
 
 
 def reply_to(message):
-    parts = messages.split_message(messages.error_reply(message.head, 2, "no"))
+    parts = messages.split_message(messages.error_reply(message.head, 2, Reason("no")))
     return link.Envelope(head=parts.head.SerializeToString()), parts.tree.object_id
 
 

@@ -383,7 +383,7 @@ def test_an_unsent_result_without_a_permit_does_not_leave(tmp_path):
     run(home)
     (head,) = [reply.head for reply in Inbox(home).replies()]
     clearance = Clearance(home, home.site(), head)
-    assert UNPERMITTED in asyncio.run(clearance.supervise(clearance.before_sending))
+    assert UNPERMITTED in asyncio.run(clearance.supervise(clearance.before_sending)).text
     assert not clearance.has_begun
     assert [entry["outcome"] for entry in entries(home, "withheld")] == ["unsent"]
 

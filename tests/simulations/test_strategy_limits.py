@@ -34,7 +34,7 @@ def simulate(directory, strategy, *, sites=7, read=rows, tables=None, **options)
 def assert_stopped_after_round_1(directory):
     state = fl.load_state(directory)
     assert (state.status, state.committed_rounds) == ("failed", 1)
-    assert not remedy(state.ended.reason, 1, None, is_app=False).resumes
+    assert not remedy(state.ended.cause, 1, None, is_app=False).resumes
     arrays = [array for path in directory.rglob("*.safetensors") for array in load_file(path).values()]
     assert arrays
     assert all(np.isfinite(array).all() for array in arrays)

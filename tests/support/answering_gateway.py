@@ -12,6 +12,7 @@ from fl.flower.direct.object_files import ObjectFiles, open_objects
 from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import messages, objects
 from fl.link import link_pb2 as link
+from fl.link.envelope import set_reason
 from fl.system.portable import socket_name
 
 RUN = 1
@@ -81,4 +82,7 @@ class Peers:
         self.received.append(message)
         reply = self.answer(message)
         messages.set_id(reply, reply.object_id)
-        return ObjectFiles().pack(reply, self.directory, {})[0]
+        packed = ObjectFiles().pack(reply, self.directory, {})[0]
+        if reply.has_error():
+            set_reason(packed, messages.reason_of(reply.error))
+        return packed

@@ -12,7 +12,7 @@ from edge.approvals import store
 from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy, sign
-from fl.protocol.approval import pending_study
+from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData
 from fl.secagg.identity import Identity
 from fl.secagg.storage import write_private_key
@@ -105,7 +105,8 @@ class CohortSite:
     def wait(self, task, **options):
         with pytest.raises(NotNowError) as caught:
             self.ask(task, **options)
-        return pending_study(caught.value.message)
+        assert is_pending(caught.value.cause)
+        return caught.value.study
 
     def approve(self, study, *options, status=0):
         self.fl("study", "approve", study, "--until", "2999-01-01", "--accept-risk", *self.key, *options, status=status)

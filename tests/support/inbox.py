@@ -83,7 +83,10 @@ class Node:
         objects = dict(envelope.unpack(reply, self.home.files / "up" / f"{reply_id}.{reply.object_file.digest}"))
         assert all(hashlib.sha256(content).hexdigest() == object_id for object_id, content in objects.items())
         self.inbox.settle(replied_id(reply.head))
-        return messages.assemble_message(reply_id, objects)
+        message = messages.assemble_message(reply_id, objects)
+        if message.has_error():
+            return messages.with_reason(message, envelope.reason_in(reply, message.error.reason))
+        return message
 
     def ask(self, fab, content=None, timeout_s=60, **options):
         self.deliver(fab, content, **options)

@@ -2,6 +2,7 @@
 
 import random
 
+from fl.causes import Cause
 from fl.journal import events
 from fl.journal.event_log import Journal
 from server.scheduler.ingest import Ingest
@@ -47,7 +48,9 @@ def journal_round(journal, number, sites, chance):
             journal.append(events.UpdateLanded(**fields, **facts, metrics={}, report={"device": "cpu"}))
         if attempt == 1 and number % 2:
             journal.append(
-                events.RoundAbandoned(round=number, attempt=1, because="deadline", landed=len(landed), quorum=3)
+                events.RoundAbandoned(
+                    round=number, attempt=1, because="deadline", cause=Cause.DEADLINE, landed=len(landed), quorum=3
+                )
             )
             continue
         break

@@ -96,8 +96,8 @@ class ServerApp:
         folder = self.journal.round_directory(number)
         (folder / "model.safetensors").write_bytes(b"arrays")
 
-    def end(self, status="completed", reason="2 rounds"):
-        self.journal.append(events.RunEnded(status=status, reason=reason))
+    def end(self, status="completed", reason="2 rounds", cause=None):
+        self.journal.append(events.RunEnded(status=status, reason=reason, cause=cause))
         self.die()
 
     def die(self):

@@ -3,15 +3,16 @@
 import itertools
 import random
 
-from fl.aggregation.plain import REASON_TARGET_REACHED
+from fl.aggregation.plain import REASON_LINGERED, REASON_TARGET_REACHED
+from fl.causes import Cause, Reason
 from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import Journal
-from fl.journal.participation import LINGERED
 from tests.support.ingest import CONFIG, SITES
 
 KINDS = ("plain", "secure", "app")
-DEADLINE = "the deadline of 60 s had passed"
+DEADLINE = Reason("the deadline of 60 s had passed", Cause.DEADLINE)
+OF_APPS = Reason("the app continued"), Reason("every site replied", Cause.ALL_SETTLED)
 
 
 def random_journal(directory, kind, seed, *, rounds=5):
@@ -74,15 +75,13 @@ class RandomRun:
             if is_app or (landed and self.happens(0.7)):
                 break
             landed = set() if self.kind == "secure" else landed
-            yield events.RoundAbandoned(**at, because=DEADLINE, landed=len(landed), quorum=1)
+            yield events.RoundAbandoned(**at, because=DEADLINE.text, cause=DEADLINE.cause, landed=len(landed), quorum=1)
         survivors, missing = tuple(sorted(landed)), tuple(sorted(set(cohort) - landed))
-        because = self.chance.choice(
-            [DEADLINE, *(["the app continued", "every site replied"] if is_app else [REASON_TARGET_REACHED, LINGERED])]
-        )
+        because = self.chance.choice([DEADLINE, *(OF_APPS if is_app else [REASON_TARGET_REACHED, REASON_LINGERED])])
         if self.kind == "secure":
-            because, total = "every site had answered", {"digest": "x", "receipt_digest": "r", "clipped": 0}
+            because, total = Reason("every site had answered"), {"digest": "x", "receipt_digest": "r", "clipped": 0}
             yield events.SumLanded(**at, **total, **self.result(), survivors=survivors, dropped=missing, size_bytes=64)
-        yield events.RoundClosed(**at, because=because, survivors=survivors, missing=missing)
+        yield events.RoundClosed(**at, because=because.text, cause=because.cause, survivors=survivors, missing=missing)
 
     def evaluation(self, number):
         yield events.EvaluationOpened(round=number, cohort=SITES[:3], deadline_s=9.0)

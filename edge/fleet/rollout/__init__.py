@@ -20,7 +20,7 @@ from edge.fleet.desired_state import DesiredState
 from edge.fleet.rollout.state import UNTOUCHED, RolloutState, Store, WaveState, now
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.system._formatting import join_names
 
 POLL_S = 5.0
@@ -29,8 +29,8 @@ POLL_S = 5.0
 DEFERRED_WAVE = "deferred sites"
 UNREACHABLE = "unreachable"
 AWAITING_APPROVAL = "waiting for approval"
-OUTSIDE_WINDOW = with_cause("outside its window", Cause.MAINTENANCE_WINDOW)
-REVOKED = with_cause("the site is revoked", Cause.REVOKED)
+OUTSIDE_WINDOW = with_tag("outside its window", Tag.MAINTENANCE_WINDOW)
+REVOKED = with_tag("the site is revoked", Tag.REVOKED)
 
 
 class Paused(Exception):  # noqa: N818 - not an error
@@ -235,7 +235,7 @@ class Rollout:
         lost = [
             name
             for name in self.state.of("deferred")
-            if not has_cause(self.state.sites[name].reason, Cause.MAINTENANCE_WINDOW)
+            if not has_tag(self.state.sites[name].reason, Tag.MAINTENANCE_WINDOW)
         ]
         total = len(self.state.sites)
         if wave.name != DEFERRED_WAVE and len(lost) > max(1, self.fleet.rollout.max_unreachable * total):
@@ -244,7 +244,7 @@ class Rollout:
     def _check_failed(self, wave: WaveState) -> None:
         failed = [name for name in wave.sites if self._status(name) == "failed"]
         # A revoked site says nothing about the release.
-        failed = [name for name in failed if not has_cause(self.state.sites[name].reason, Cause.REVOKED)]
+        failed = [name for name in failed if not has_tag(self.state.sites[name].reason, Tag.REVOKED)]
         if failed and len(failed) >= share_or_count(self.fleet.rollout.abort.failed, len(wave.sites)):
             raise Stopped(f"{join_names(failed, 3)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
 

@@ -23,6 +23,7 @@ from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files, discard
 from edge.link._clearance import Clearance
 from edge.spool.inbox import Inbox
+from fl.causes import Reason
 from fl.errors import FLError, JournalError, RefusedError, StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as link
@@ -155,7 +156,7 @@ class DirectOutbox:
         if message_id not in self._replies and (envelope := self._inbox.reply_to(message_id)) is not None:
             self._start(self._reply_with_files(envelope, self._clearance_for(envelope.head)))
 
-    def answer_with_error(self, message_id: str, head: bytes, code: int, reason: str) -> None:
+    def answer_with_error(self, message_id: str, head: bytes, code: int, reason: Reason) -> None:
         """Send an error reply from the link itself. If the disk is full, it is kept only in memory."""
         envelope, clearance = self._store_error(message_id, head, code, reason)
         self._start(self._reply_with_files(envelope, clearance))
@@ -207,7 +208,7 @@ class DirectOutbox:
         size_bytes = envelope.ByteSize() + sum(map(_size, paths.values()))
         return _Reply(message_id, envelope, paths, size_bytes, time.monotonic() + UNSENT_S, clearance, is_loaded)
 
-    def _store_error(self, message_id: str, head: bytes, code: int, reason: str) -> tuple[link.Envelope, Clearance]:
+    def _store_error(self, message_id: str, head: bytes, code: int, reason: Reason) -> tuple[link.Envelope, Clearance]:
         envelope = heads.error_envelope(head, code, reason)
         clearance = self._clearance_for(envelope.head)
         try:
@@ -243,6 +244,7 @@ class DirectOutbox:
 
     async def _deliver_while_allowed(self, reply: _Reply) -> None:
         refusal = await reply.clearance.supervise(lambda: self._deliver(reply))
+        assert refusal  # only cancelling this task ends a delivery
         self._replace(reply, messages.REFUSED, refusal)
         await self._deliver(reply)
 
@@ -312,10 +314,10 @@ class DirectOutbox:
 
     def _replace_with_error(self, reply: _Reply, reason: str) -> None:
         """Replace a reply. The failure is recorded only if the centre still needs a reply, which it settles next."""
-        self._replace(reply, messages.CRASHED, f"the site could not deliver its reply: {reason}")
+        self._replace(reply, messages.CRASHED, Reason(f"the site could not deliver its reply: {reason}"))
         reply.failure = reply.failure or reason
 
-    def _replace(self, reply: _Reply, code: int, reason: str) -> None:
+    def _replace(self, reply: _Reply, code: int, reason: Reason) -> None:
         self._discard(reply)
         head = heads.message_answered_by(reply.envelope.head)
         reply.envelope, reply.clearance = self._store_error(reply.message_id, head, code, reason)

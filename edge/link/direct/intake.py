@@ -31,13 +31,13 @@ from edge.link.policy_check import InvalidStudyError, PolicyCheck, study_of
 from edge.link.status import Status
 from edge.spool import _kept_replies, _standby, datagrams, studies
 from edge.spool.inbox import Inbox
+from fl.causes import Cause, Reason
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
 from fl.flower.wire._base import base_digest
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
-from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
 from fl.system._hashes import FILE_DIGEST
 
@@ -138,7 +138,7 @@ class Intake:
         if message_id in self._replies.message_ids():
             self._forget(message_id)
 
-    def abandon(self, message_id: str, reason: str) -> None:
+    def abandon(self, message_id: str, reason: Reason) -> None:
         """Send an error reply to a message for which the runner cannot write one."""
         self.collect(message_id)
         if (message := self._messages.get(message_id)) is not None:
@@ -224,17 +224,17 @@ class Intake:
             self._messages[pending.message_id].is_in_inbox = True
             await self._await_reply(pending)
         except (_FailedError, InvalidStudyError, DamagedError) as err:
-            self._fail(pending, err.message)
+            self._fail(pending, Reason(err.message))
         except (StorageError, OSError) as err:  # the details have local paths, so only the owner gets them
-            reason = "the site cannot store the message; see the site's log"
+            reason = Reason("the site cannot store the message; see the site's log")
             if lacks_space(err):
-                reason = with_cause("the message cannot be written to the site's disk", Cause.DISK_FULL)
+                reason = Reason("the message cannot be written to the site's disk", Cause.DISK_FULL)
             self._fail(pending, reason, detail=str(err))
         except Exception as err:  # if this task died, the message would wait for its deadline
             log.exception("preparing a message failed")
-            self._fail(pending, "an internal error in the site's link", detail=repr(err))
+            self._fail(pending, Reason("an internal error in the site's link"), detail=repr(err))
 
-    async def _admit(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> str:
+    async def _admit(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> Reason | None:
         """Put a message into the inbox, retrying while the centre is unreachable. Return the reason for a refusal."""
         while self._replies.is_full:
             await asyncio.sleep(OUTBOX_POLL_S)
@@ -251,7 +251,7 @@ class Intake:
             except LostError:
                 await asyncio.sleep(JITTER.uniform(0.1, 0.5))
             else:
-                return ""
+                return None
 
     async def _prepare(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
         """Check a message against the owner's limits, fetch what its task needs, and put it into the inbox."""
@@ -361,13 +361,13 @@ class Intake:
                 down_s += POLL_S  # never reset, so that it also catches a runner that keeps crashing
         raise _FailedError(f"the site's runner has been down for {RUNNER_DOWN_S:g} s")
 
-    def _fail(self, pending: fleet.PendingMessage, reason: str, *, detail: str = "") -> None:
-        full_reason = ": ".join(filter(None, (reason, detail)))
+    def _fail(self, pending: fleet.PendingMessage, reason: Reason, *, detail: str = "") -> None:
+        full_reason = ": ".join(filter(None, (reason.text, detail)))
         log.warning("a message of run %d has failed: %s", pending.run_id, full_reason)
         self._status.fail(full_reason, pending.run_id)
         self._answer_with_error(pending, messages.CRASHED, reason)
 
-    def _answer_with_error(self, pending: fleet.PendingMessage, code: int, reason: str) -> None:
+    def _answer_with_error(self, pending: fleet.PendingMessage, code: int, reason: Reason) -> None:
         self._forget(pending.message_id)
         self._replies.answer_with_error(pending.message_id, pending.head, code, reason)
 

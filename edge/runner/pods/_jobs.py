@@ -16,6 +16,7 @@ from edge.runner.pods import _base_files, _work_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import PodJob
+from fl.causes import site_cause
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.link import task_file
@@ -148,8 +149,9 @@ def outcome_of(job: PodJob, task: PodTask) -> TaskOutcome:
     used_gpu = bool(report.get("used_gpu"))
     version = report.get("data_version")
     version = version[:MAX_TEXT_CHARS] if task.asks_data_version and isinstance(version, str) else None
+    cause = site_cause(report.get("cause")) if failure else None
     return TaskOutcome(
-        failure, raised, passed_s, peak_mib, used_gpu, times=times, not_kept=not_kept, data_version=version
+        failure, raised, passed_s, peak_mib, used_gpu, times=times, not_kept=not_kept, data_version=version, cause=cause
     )
 
 

@@ -54,7 +54,7 @@ class NoRoomError(PodError):
     """Others use what the task's pod needs, so the task is postponed."""
 
     def __init__(self, awaited: str, detail: str = "") -> None:
-        super().__init__(_room.reason_for(awaited), detail)
+        super().__init__(_room.reason_for(awaited).text, detail)
         self.awaited = awaited
 
 

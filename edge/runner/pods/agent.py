@@ -156,7 +156,7 @@ class Agent:
             try:
                 app = self._app or clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
-                outcome = TaskOutcome(str(err), "", 0.0, 0, used_gpu=False)
+                outcome = TaskOutcome(str(err), "", 0.0, 0, used_gpu=False, cause=err.cause)
             else:
                 self._app = app
                 app = dataclasses.replace(app, task=order.get("task", ""))
@@ -199,6 +199,7 @@ class Agent:
                 usage["oom_kills"] += 1
             report = {"failure": outcome.failure, "raised": outcome.raised, "passed_s": outcome.passed_s}
             report |= {
+                "cause": outcome.cause,
                 "peak_mib": outcome.peak_mib,
                 "used_gpu": outcome.used_gpu,
                 "times": dict(outcome.times),

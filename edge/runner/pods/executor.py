@@ -51,6 +51,7 @@ from edge.runner.pods.image_refusals import ImageRefusals
 from edge.runner.pods.sizing import Sizer
 from edge.spool import datagrams
 from fl import disclosure
+from fl.causes import Cause
 from fl.errors import FLError, RefusedError
 from fl.protocol.requirements import MAX_REPORT_CHARS, Report
 
@@ -322,14 +323,18 @@ class PodExecutor:
             return self._in_smallest_pod(dataclasses.replace(task, workload=workload))
         except NoRoomError as err:
             cancel = functools.partial(self._reservation.cancel, task.run)
-            return dataclasses.replace(_without_answer(str(err), err.detail, task.began), cancel_reservation=cancel)
+            return dataclasses.replace(
+                _without_answer(str(err), err.detail, task.began, Cause.NO_ROOM), cancel_reservation=cancel
+            )
         except MountError as err:
             self._say(f"{err}: in the task's pod, {err.detail}")
             return dataclasses.replace(_without_answer(str(err), err.detail, task.began), refusal=err.refusal)
         except FailedError as err:
             return _without_answer(str(err), err.detail, task.began)
         except FLError as err:
-            return _without_answer(disclosure.public(err), disclosure.private(err), task.began)
+            return _without_answer(
+                disclosure.public(err), disclosure.private(err), task.began, disclosure.public_cause(err)
+            )
         finally:
             self._cluster.tick = lambda: None
             self._monitor.show_wait("")
@@ -468,5 +473,5 @@ def check_permissions(cluster: Cluster, config: PodConfig) -> None:
         raise RefusedError(RBAC_DISABLED, hint="microk8s enable rbac, or allow_without_rbac = true in pods.toml")
 
 
-def _without_answer(failure: str, detail: str, began: float) -> TaskOutcome:
-    return TaskOutcome(failure, "", time.monotonic() - began, 0, used_gpu=False, detail=detail)
+def _without_answer(failure: str, detail: str, began: float, cause: Cause | None = None) -> TaskOutcome:
+    return TaskOutcome(failure, "", time.monotonic() - began, 0, used_gpu=False, detail=detail, cause=cause)

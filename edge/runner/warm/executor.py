@@ -42,6 +42,7 @@ from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
 from edge.runner.wheelhouse.supply import Supply
 from edge.status._working_copies import suffix_of
 from fl import console
+from fl.causes import CausedError
 from fl.protocol.requirements import Report
 from fl.system._cgroup import MemoryGuard
 from fl.system._task_process import ScriptAccess
@@ -58,7 +59,7 @@ _NO_LANDLOCK = (
 )
 
 
-class _NoReplyError(Exception):
+class _NoReplyError(CausedError):
     """A task has ended without a reply. The text may leave the site."""
 
 
@@ -199,9 +200,10 @@ class Executor:
             app = self._copies.for_run(execution.app, step.run, in_use=self._apps_in_use(), is_custom=is_custom)
             sandbox, script_access = self._confinement(app, execution.grant, execution.received, packages)
         except OSError as err:
-            return TaskOutcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
+            failure, cause = describe_write_error(err)
+            return TaskOutcome(failure, "", 0.0, 0, used_gpu=False, cause=cause)
         except _NoReplyError as err:
-            return TaskOutcome(str(err), "", 0.0, 0, used_gpu=False)
+            return TaskOutcome(str(err), "", 0.0, 0, used_gpu=False, cause=err.cause)
         self._zygotes.use_packages(app, packages)
 
         began = time.monotonic()
@@ -298,8 +300,11 @@ class Executor:
         if is_out_of_memory:
             self._zygotes.clear()
         failure = watch.memory_failure or str(err)
+        cause = err.cause if isinstance(err, _NoReplyError) and not is_out_of_memory else None
         passed_s = time.monotonic() - began
-        return TaskOutcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
+        return TaskOutcome(
+            failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory, cause=cause
+        )
 
     def _confinement(
         self, app: App, grant: Grant | None, received: Path, packages: str
@@ -490,7 +495,7 @@ def _temporary_of(sandbox: Sandbox | None) -> str:
     try:
         return sandbox.begin_process() if sandbox else ""
     except OSError as err:
-        raise _NoReplyError(describe_write_error(err)) from err
+        raise _NoReplyError(*describe_write_error(err)) from err
 
 
 def _receive(process: Process, tick: Callable[[int], None], *, is_checked: bool = False) -> dict[str, Any] | None:

@@ -14,8 +14,9 @@ from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
-from fl.flower.wire.messages import FAILURES, REFUSED, split_retry_time
+from fl.flower.wire.messages import FAILURES, reason_of
 from fl.metrics import main_metric
+from fl.protocol.port import Failure
 from fl.system import _formatting
 
 MAX_METRICS = 64
@@ -35,15 +36,6 @@ SECAGG_PLUS = "secaggplus_configs"
 """The ConfigRecord in every message of Flower's own secure aggregation."""
 SECAGG_PLUS_STAGES = {"setup": "advertise", "share_keys": "share", "collect_masked_vectors": "mask", "unmask": "unmask"}
 """Its stages, with the names of the corresponding stages in ``fl.secagg``."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Failure:
-    """Why a reply has no result. ``until_s`` is the Unix time at which a site that declined is available again."""
-
-    code: str
-    reason: str
-    until_s: float | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,13 +78,12 @@ def size_bytes(message: Message) -> int:
 def failure_of(reply: Message) -> Failure | None:
     """Return a reply's error, or the status of a legacy client's result if it is not OK."""
     if reply.has_error():
-        code, reason, until_s = FAILURES.get(reply.error.code, "flower_error"), str(reply.error.reason or ""), None
-        if reply.error.code == REFUSED:
-            reason, until_s = split_retry_time(reason)
-        return Failure(code, one_line(reason) or "no reason given", until_s)
+        reason = reason_of(reply.error)
+        text = one_line(reason.text) or "no reason given"
+        return Failure.of(FAILURES.get(reply.error.code, "flower_error"), dataclasses.replace(reason, text=text))
     for name in LEGACY_STATUS:
         if (status := _content(reply).config_records.get(name)) and status.get("code"):
-            return Failure("status", one_line(str(status.get("message", ""))) or "its status is not OK")
+            return Failure(code="status", reason=one_line(str(status.get("message", ""))) or "its status is not OK")
     return None
 
 

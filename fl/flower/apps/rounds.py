@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from flwr.app import Message
 
+from fl.causes import Cause, Reason
 from fl.flower.apps import contents
 from fl.flower.apps.contents import Measurements
 from fl.flower.apps.grid import Charge, SecureSum
@@ -35,8 +36,8 @@ from fl.journal.event_log import Journal, read
 from fl.metrics.combining import SITE_MEAN, mean_of_sites, named
 from fl.privacy.cost import epsilon_of
 from fl.protocol import revocation
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
+from fl.protocol.port import Failure
 from fl.system.files import write_atomic
 
 MAX_UNAVAILABLE_S = 8 * 86_400
@@ -52,6 +53,7 @@ PROGRESS = (events.UpdateLanded, events.EvaluationLanded, events.ReplyLanded, ev
 
 Key = tuple[int, str, str, str]
 """Round, kind, site and phase of an event."""
+_ALL_SETTLED = Reason("every site replied", Cause.ALL_SETTLED)
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -176,7 +178,7 @@ class Rounds:
             self._land(request, batch, reply, waited_s)
         if batch:
             batch.answered[request.site] = None
-            self._settle(batch, request, with_cause("every site replied", Cause.ALL_SETTLED))
+            self._settle(batch, request, _ALL_SETTLED)
 
     def expire(self, message_ids: Collection[str]) -> None:
         """Record that the app's timeout for these messages has expired."""
@@ -184,9 +186,9 @@ class Rounds:
             if (request := self.position.requests.pop(message_id, None)) is None:
                 continue
             if batch := self._batch_of(request):
-                self._settle(batch, request, "the deadline passed")
+                self._settle(batch, request, Reason("the deadline passed", Cause.DEADLINE))
             else:
-                self._fail(request, contents.Failure("timeout", "no reply in time"), self._since(request.sent_s))
+                self._fail(request, Failure(code="timeout", reason="no reply in time"), self._since(request.sent_s))
 
     def open_secure_round(self, requests: Sequence[UnansweredMessage], model_digest: str) -> None:
         """Record the start of a round of ``SecureGrid``."""
@@ -215,9 +217,9 @@ class Rounds:
             self._land_sum(batch, result.receipt.encode(), result.clipped)
         self._close(
             batch,
-            "the sum was unmasked"
+            Reason("the sum was unmasked")
             if result.content is not None
-            else with_cause("the privacy budget is spent", Cause.BUDGET_SPENT),
+            else Reason("the privacy budget is spent", Cause.BUDGET_SPENT),
         )
         if self.position.strategy_round is None:
             self._commit()
@@ -394,7 +396,7 @@ class Rounds:
                 events.CohortExtended(round=batch.round, phase=batch.phase, sites=sites, sent_bytes=sent_bytes)
             )
 
-    def _settle(self, batch: _Batch, request: UnansweredMessage, because: str) -> None:
+    def _settle(self, batch: _Batch, request: UnansweredMessage, because: Reason) -> None:
         """Count a message as answered or expired, and close its stage or batch if it was the last."""
         batch.waiting -= 1
         if batch.waiting or (batch.group and not request.stage):
@@ -413,7 +415,7 @@ class Rounds:
         if self.position.strategy_round is None:
             self._close_evaluation(batch) if batch.phase == "evaluate" else self._commit()
 
-    def _close(self, batch: _Batch, because: str) -> None:
+    def _close(self, batch: _Batch, because: Reason) -> None:
         if batch.waiting:
             self._record_unread()
         entry = self.journal.state.round(batch.round)
@@ -421,7 +423,14 @@ class Rounds:
         survivors = tuple(sorted({*batch.survivors, *landed}))
         missing = tuple(sorted(set(batch.asked).difference(batch.answered, survivors, failed)))
         self.emit(
-            events.RoundClosed(round=batch.round, attempt=1, because=because, survivors=survivors, missing=missing)
+            events.RoundClosed(
+                round=batch.round,
+                attempt=1,
+                because=because.text,
+                cause=because.cause,
+                survivors=survivors,
+                missing=missing,
+            )
         )
         batch.closed_s = self._now_s()
 
@@ -433,8 +442,8 @@ class Rounds:
             self._close_secagg_plus(batch, is_aggregated=values is not None)
         elif batch.closed_s is None:
             is_complete = set(batch.asked) <= set(batch.answered)
-            because = with_cause("every site replied", Cause.ALL_SETTLED) if is_complete else "the app continued"
-            self._close(batch, because if batch.asked else "the app sent no train messages")
+            because = _ALL_SETTLED if is_complete else Reason("the app continued")
+            self._close(batch, because if batch.asked else Reason("the app sent no train messages"))
         found = self._aggregated("training", batch, values)
         self.emit(
             events.RoundCommitted(
@@ -455,7 +464,7 @@ class Rounds:
             self._land_sum(batch, b"")
         else:
             batch.survivors, batch.results = [], []
-        self._close(batch, "the sum was unmasked" if batch.survivors else "secure aggregation did not finish")
+        self._close(batch, Reason("the sum was unmasked" if batch.survivors else "secure aggregation did not finish"))
 
     def _close_evaluation(self, batch: _Batch, values: Mapping[str, object] | None = None) -> None:
         found = self._aggregated("sites", batch, values)
@@ -583,9 +592,16 @@ class Rounds:
         dropped = tuple(sorted(set(batch.asked).difference(batch.survivors)))
         for site in dropped:
             if site not in self.journal.state.round(batch.round).failed:
-                failure = {"code": "dropped_out", "reason": "it dropped out of secure aggregation"}
                 self.emit(
-                    events.ReplyFailed(round=batch.round, attempt=1, phase="secagg", site=site, waited_s=0.0, **failure)
+                    events.ReplyFailed(
+                        round=batch.round,
+                        attempt=1,
+                        phase="secagg",
+                        site=site,
+                        code="dropped_out",
+                        reason="it dropped out of secure aggregation",
+                        waited_s=0.0,
+                    )
                 )
         if receipt and self.journal.state.round(batch.round).sum is None:
             path = self.journal.round_directory(batch.round) / "receipt.json"
@@ -606,18 +622,29 @@ class Rounds:
             )
         )
 
-    def _fail(self, request: UnansweredMessage, failure: contents.Failure, waited_s: float) -> None:
+    def _fail(self, request: UnansweredMessage, failure: Failure, waited_s: float) -> None:
         if revocation.explains(failure.code, request.site, _revoked_sites):
-            failure = contents.Failure(revocation.CODE, revocation.REASON)
+            failure = Failure(code=revocation.CODE, reason=revocation.REASON, cause=Cause.REVOKED)
         number, phase, site, reason = request.round, request.phase, request.site, failure.reason
-        if failure.until_s is not None and not is_pending(reason):
+        if failure.until_s is not None and not is_pending(failure.cause):
             now_s = self.journal.clock.unix_time()
             until_s = round(min(max(now_s, failure.until_s), now_s + MAX_UNAVAILABLE_S), 3)
-            self.emit(events.SiteWaits(round=number, attempt=1, phase=phase, site=site, reason=reason, until_s=until_s))
+            self.emit(
+                events.SiteWaits(
+                    round=number, attempt=1, phase=phase, site=site, reason=reason, until_s=until_s, cause=failure.cause
+                )
+            )
         else:
             self.emit(
                 events.ReplyFailed(
-                    round=number, attempt=1, phase=phase, site=site, code=failure.code, reason=reason, waited_s=waited_s
+                    round=number,
+                    attempt=1,
+                    phase=phase,
+                    site=site,
+                    code=failure.code,
+                    reason=reason,
+                    waited_s=waited_s,
+                    cause=failure.cause,
                 )
             )
 

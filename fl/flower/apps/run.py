@@ -15,7 +15,7 @@ from flwr.serverapp import Grid
 
 from fl import console
 from fl.aggregation.suspension import SuspendedError
-from fl.errors import ProcessError, RunError, StorageError
+from fl.errors import ProcessError, RunError, StorageError, cause_of
 from fl.flower.approvals import await_sites
 from fl.flower.apps import _app_copy, process, requirements, seed
 from fl.flower.apps._exits import handling_exit
@@ -137,6 +137,7 @@ def _record_end(journal: Journal) -> Iterator[None]:
     except (ProcessError, StorageError):
         raise
     except Exception as err:
-        journal.append(events.RunEnded(status="failed", reason=process.failure_reason(err)[:MAX_REASON_CHARS]))
+        reason = process.failure_reason(err)[:MAX_REASON_CHARS]
+        journal.append(events.RunEnded(status="failed", reason=reason, cause=cause_of(err)))
         raise
     journal.append(events.RunEnded(status="completed", reason=""))

@@ -25,6 +25,7 @@ from typing import Any
 from flwr.app import ArrayRecord, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
+from fl.causes import Cause
 from fl.errors import RunError
 from fl.flower.direct._stages import stage_of
 from fl.flower.direct.connection import Connection
@@ -33,11 +34,10 @@ from fl.flower.direct.object_files import ObjectFiles, SharedFile
 from fl.flower.direct.replies import Reply, SiteReply
 from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import objects
-from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cached_object_ids, set_id
+from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cached_object_ids, reason_of, set_id
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol._activity import State
-from fl.protocol._causes import Cause, has_cause
 from fl.system import quotas
 
 log = logging.getLogger(__name__)
@@ -231,7 +231,7 @@ class DirectGrid(Grid):
             self._maintain()
         for key in keys:
             reply = self._ready.get(key)
-            if reply and not (reply.error and _is_lost(*reply.error)) and (message := reply._peek()):
+            if reply and not (reply.error and _is_lost(reply.error)) and (message := reply._peek()):
                 yield key, message
 
     def resend(self, reply: Reply, error: Error | None = None) -> bool:
@@ -415,7 +415,7 @@ class DirectGrid(Grid):
                 reply = Reply(objects.reply_expired(sent.metadata), sent.metadata)
                 reply.reply_to = key
             self._taken[reply] = sent
-            if reply.error is not None and _is_lost(*reply.error) and self.resend(reply, Error(*reply.error)):
+            if reply.error is not None and _is_lost(reply.error) and self.resend(reply, reply.error):
                 return None
             return reply
 
@@ -455,6 +455,7 @@ class DirectGrid(Grid):
                 self._fail(sent, objects.undeliverable(sent.metadata))
 
 
-def _is_lost(code: int, reason: str) -> bool:
+def _is_lost(error: Error) -> bool:
     """Return whether an error means that a crash lost the message or its reply, through no fault of the ClientApp."""
-    return code in (UNAVAILABLE, REPLY_UNAVAILABLE) or (code == CRASHED and has_cause(reason, Cause.RESTARTED))
+    is_restart = error.code == CRASHED and reason_of(error).cause is Cause.RESTARTED
+    return is_restart or error.code in (UNAVAILABLE, REPLY_UNAVAILABLE)

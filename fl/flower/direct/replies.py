@@ -10,8 +10,9 @@ from flwr.app import Error, Message, Metadata, RecordDict
 
 from fl.flower.direct.object_files import open_objects, remove
 from fl.flower.wire import app_messages, objects
-from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named
+from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named, with_reason
 from fl.link import link_pb2 as link
+from fl.link.envelope import reason_in
 from fl.system._hashes import FILE_DIGEST
 
 OBJECTS_UNAVAILABLE = "Reply message objects are unavailable."
@@ -32,9 +33,9 @@ class Reply:
         """The id that ``push_messages`` returned for the message, also if the message was resent."""
 
     @property
-    def error(self) -> tuple[int, str] | None:
-        """Flower's error code and reason, if this is an error reply."""
-        return (self._head.error.code, self._head.error.reason or "") if self._head.has_error() else None
+    def error(self) -> Error | None:
+        """The error, if this is an error reply."""
+        return self._head.error if self._head.has_error() else None
 
     @property
     def has_expired(self) -> bool:
@@ -100,7 +101,10 @@ class SiteReply(Reply):
     """A site's reply. Its metadata is the head that the gateway validated, not what its objects say."""
 
     def __init__(self, envelope: link.Envelope, request: Metadata, directory: Path, max_bytes: int) -> None:
-        super().__init__(objects.parse_head(envelope.head), request)
+        head = objects.parse_head(envelope.head)
+        if head.has_error():
+            head = with_reason(head, reason_in(envelope, head.error.reason or ""))
+        super().__init__(head, request)
         self._envelope, self._directory, self._max_bytes = envelope, directory, max_bytes
         self._object_file = self._upload(envelope.object_file.digest)
 

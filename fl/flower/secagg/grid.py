@@ -26,6 +26,7 @@ from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
 from fl.arrays import F32, F64, Layout, vector_of
+from fl.causes import Cause
 from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
@@ -258,14 +259,14 @@ class SecAggWorkflow:
         """
         number = self.counters.sums + 1
         earlier = self.counters.declines or ()
-        reason = declines.reason_of(declined)
-        wider = self._negotiate(sites, (*earlier, reason))
+        cause = declines.cause_of(declined)
+        wider = self._negotiate(sites, (*earlier, cause))
         declines.check_repeatable(number, declined, earlier, self._ranges, wider, is_pinned=self._is_pinned)
-        log.info("round %d is masked again, because %s", number, reason)
+        log.info("round %d is masked again, because %s", number, declines.reason_of(declined))
         cap = self.counters.weight_cap
         if cap and declined.over_cap:
             cap = weight_cap.raised(self.section, cap)
-        self.counters = dataclasses.replace(self.counters, declines=(*earlier, reason), weight_cap=cap)
+        self.counters = dataclasses.replace(self.counters, declines=(*earlier, cause), weight_cap=cap)
 
     def _review(self, model: ArrayRecord, result: RoundSum) -> None:
         """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
@@ -527,6 +528,7 @@ class _ResumableWorkflow(SecAggWorkflow):
             raise TooFewSitesError(
                 f"the round was interrupted during unmasking, so it cannot be summed without {', '.join(missing)}",
                 hint="resume the run when they are back",
+                cause=Cause.UNAVAILABLE,
             )
         self._asked |= set(sites)
         session, _ = super()._begin(attempt, sites)

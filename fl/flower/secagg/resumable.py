@@ -18,6 +18,7 @@ from fl.config import load, to_dict
 from fl.config._bounds import NonNegativeInt, check_bounds
 from fl.errors import ConfigError, JournalError
 from fl.flower.apps.grid import SecureSum
+from fl.journal import upgrade
 from fl.privacy.terms import Terms
 from fl.runfile import SecAggSection
 from fl.secagg.masked_sum import RoundSum
@@ -56,7 +57,7 @@ class Counters:
     ranges: Ranges | None = None
     """The ranges of an attempt at the unfinished round that may have been unmasked."""
     declines: tuple[str, ...] | None = None
-    """Those of the unfinished round; see ``fl.aggregation.declines``."""
+    """The causes of those of the unfinished round; see ``fl.aggregation.declines``."""
     weight_cap: NonNegativeInt | None = None
     """The cap from the count of rows, raised for each time that sites have declined it."""
     warnings: tuple[str, ...] | None = None
@@ -74,7 +75,10 @@ class Counters:
     @classmethod
     def from_json(cls, text: str) -> Counters:
         """Parse the result of ``to_json``."""
-        return load(cls, json.loads(text))
+        counters = load(cls, json.loads(text))
+        if counters.declines:
+            return dataclasses.replace(counters, declines=tuple(map(upgrade.decline_cause, counters.declines)))
+        return counters
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

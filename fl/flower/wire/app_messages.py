@@ -20,12 +20,18 @@ from flwr.common.serde import message_from_proto, message_to_proto
 from flwr.proto.message_pb2 import Message as MessageProto
 from flwr.proto.node_pb2 import NodeInfo
 
+from fl.causes import Reason
+from fl.flower.wire.messages import reason_of, with_reason
+from fl.journal import upgrade
+
 Record = ArrayRecord | ConfigRecord | MetricRecord
 
 _LENGTH = struct.Struct("<Q")
 _RECORD_TYPES: dict[str, type[ConfigRecord | MetricRecord]] = {"config": ConfigRecord, "metrics": MetricRecord}
 _DIGEST = "_fedfleet_digest"
 """The attribute of an ``Array`` that caches the digest of its data, so that one model for many sites is hashed once."""
+_DETAILS = "details"
+"""The only record of a serialised error reply, with the facts of its reason."""
 
 
 def to_bytes(message: Message) -> bytes:
@@ -36,7 +42,8 @@ def to_bytes(message: Message) -> bytes:
 def to_pieces(message: Message) -> list[bytes]:
     """Return the pieces that ``to_bytes`` joins, without copying the arrays."""
     if message.has_error():
-        return _pieces(message_to_proto(message).SerializeToString(), RecordDict())
+        details = ConfigRecord({**reason_of(message.error).details()})
+        return _pieces(message_to_proto(message).SerializeToString(), RecordDict({_DETAILS: details}))
     head = message_to_proto(make_message(message.metadata, content=RecordDict()))
     return _pieces(head.SerializeToString(), message.content)
 
@@ -50,7 +57,13 @@ def from_bytes(data: bytes | memoryview) -> Message:
     try:
         head, content = _parse(data)
         message = message_from_proto(MessageProto.FromString(head))
-        return message if message.has_error() else make_message(message.metadata, content=content)
+        if not message.has_error():
+            return make_message(message.metadata, content=content)
+        text = message.error.reason or ""
+        details = content.config_records.get(_DETAILS)
+        return with_reason(
+            message, Reason.from_site(text, upgrade.reply_reason(text).details() if details is None else details)
+        )
     except Exception as err:  # Flower's parsers raise various errors, whose text may quote the data
         raise ValueError(f"not a serialised message ({type(err).__name__})") from None
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from flwr.proto import fab_pb2, message_pb2, node_pb2, recorddict_pb2
 from google.protobuf.message import DecodeError
 
+from fl.causes import Reason
 from fl.errors import RefusedError
 from fl.flower.wire import messages
 from fl.flower.wire.fleet import PendingMessage
 from fl.link import link_pb2 as link
+from fl.link.envelope import set_reason
 from fl.link.files import DIGEST
 
 
@@ -44,14 +46,16 @@ def message_answered_by(reply_head: bytes) -> bytes:
     return bytes(message_pb2.Message(metadata=metadata, content=recorddict_pb2.RecordDict()).SerializeToString())
 
 
-def error_envelope(head: bytes, code: int, reason: str) -> link.Envelope:
+def error_envelope(head: bytes, code: int, reason: Reason) -> link.Envelope:
     """Create an error reply, without an attachment, from the header of the original message."""
     original = message_pb2.Message.FromString(head)
     original.metadata.group_id = messages.with_file(original.metadata.group_id, "")
     with messages.cached_object_ids():
         message = messages.error_reply(original.SerializeToString(), code, reason)
         parts = messages.split_message(message)
-        return link.Envelope(head=parts.head.SerializeToString(), objects={parts.tree.object_id: message.deflate()})
+        envelope = link.Envelope(head=parts.head.SerializeToString(), objects={parts.tree.object_id: message.deflate()})
+    set_reason(envelope, reason)
+    return envelope
 
 
 def get_fab(message: PendingMessage, digest: str) -> bytes:

@@ -32,8 +32,7 @@ from flwr.supercore.inflatable.inflatable_object import (
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 from flwr.supercore.task_identity import TaskIdentity
 
-from fl.protocol._causes import split_retry_time as split_retry_time
-from fl.protocol._causes import with_retry_time as with_retry_time
+from fl.causes import Reason
 
 FAILURES: Mapping[int, str] = {
     ErrorCode.LOAD_CLIENT_APP_EXCEPTION: "app_not_loaded",
@@ -188,9 +187,42 @@ def id_of(tree: bytes) -> str:
     return str(ObjectTree.FromString(tree).object_id)
 
 
-def error_reply(head: bytes, code: int, reason: str) -> Message:
+class _DetailedError(Error):
+    """Carries a reason's facts within one process, through code that handles only Flower's messages."""
+
+    __slots__ = ("detailed",)
+
+    def __init__(self, code: int, reason: Reason) -> None:
+        super().__init__(code, reason.text)
+        self.detailed = reason
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Error) and vars(self) == vars(other)
+
+    def __repr__(self) -> str:
+        return repr(Error(self.code, self.reason))  # an app may print it
+
+
+def make_error(code: int, reason: Reason) -> Error:
+    """Create an error that ``reason_of`` turns into this reason again. Flower serialises only its code and text."""
+    return _DetailedError(code, reason) if reason.details() else Error(code, reason.text)
+
+
+def reason_of(error: Error) -> Reason:
+    """Return an error's reason. Only a refusal has a retry time."""
+    if not isinstance(error, _DetailedError):
+        return Reason(str(error.reason or ""))
+    return error.detailed if error.code == REFUSED else dataclasses.replace(error.detailed, until_s=None)
+
+
+def with_reason(reply: Message, reason: Reason) -> Message:
+    """Return an error reply with the facts that were sent or stored beside it."""
+    return make_message(reply.metadata, error=make_error(reply.error.code, reason))
+
+
+def error_reply(head: bytes, code: int, reason: Reason) -> Message:
     """Create an error reply from the header of the original message."""
-    return Message(Error(code=code, reason=reason), reply_to=message_from_proto(MessageProto.FromString(head)))
+    return Message(make_error(code, reason), reply_to=message_from_proto(MessageProto.FromString(head)))
 
 
 def empty_reply(head: bytes) -> Message:

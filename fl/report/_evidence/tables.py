@@ -12,7 +12,6 @@ from fl.metrics import APPROXIMATE_AUROC
 from fl.metrics._estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.metrics.combining import SITE_MEAN
 from fl.metrics.pooled import MEAN_METRICS
-from fl.protocol._causes import without_causes
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
@@ -158,7 +157,7 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     if units:
         notes.append(f"these figures cover {formatting.names(evidence.sites, MAX_NAMED_SITES)}")
     omitted = list(evidence.without.items())[:MAX_NAMED_SITES] if units else []
-    return notes + [f"they omit {site}, which has trained the model: {without_causes(why)}" for site, why in omitted]
+    return notes + [f"they omit {site}, which has trained the model: {why}" for site, why in omitted]
 
 
 def num_sites(evidence: Evidence) -> int:

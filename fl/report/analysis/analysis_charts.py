@@ -11,7 +11,7 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting
 from fl.report.analysis._labels import Names
 from fl.report.analysis.analysis_tables import (
@@ -245,7 +245,7 @@ def survival(found: Row) -> list[SurvivalPlot]:
 
 
 def _is_merged(found: Row) -> bool:
-    return any(has_cause(str(note), Cause.MERGED_TIMES) for note in found["notes"])
+    return any(has_tag(str(note), Tag.MERGED_TIMES) for note in found["notes"])
 
 
 def _has_points(found: Row, groups: dict[str, list[Row]]) -> bool:
@@ -282,7 +282,7 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
     columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
     is_merged = _is_merged(found)
-    notes = [str(note) for note in found["notes"] if has_cause(str(note), Cause.ROUNDED_TIMES)]
+    notes = [str(note) for note in found["notes"] if has_tag(str(note), Tag.ROUNDED_TIMES)]
     bands, lines, at_risk, tooltips, sentences = [], [], [], [], []
     for key, (name, rows) in zip(GROUP_KEYS, groups.items(), strict=False):
         line, *band = (
@@ -305,7 +305,7 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     title = "Survival probability" + (f" ({interval_heading(found)})" if bands else "") + " by time"
     if names.time():
         notes = [note.replace(f"Times ({names.task['time']})", "Times") for note in notes]
-    if any(has_cause(str(note), Cause.ROUNDED_ENTRIES) for note in found["notes"]):
+    if any(has_tag(str(note), Tag.ROUNDED_ENTRIES) for note in found["notes"]):
         notes.append("Entry times are rounded down, so survival may be overstated.")
     notes += [_MERGED_NOTE if has_points else _SLOPES_NOTE] * is_merged
     notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)

@@ -12,6 +12,7 @@ import dataclasses
 import datetime
 from typing import Any, Literal
 
+from fl.causes import Cause
 from fl.config._run_kinds import RunKind, kind_of
 from fl.report.condition import Condition, condition_of
 from fl.report.formatting import Place as Place
@@ -74,6 +75,7 @@ class Run:
         status: ``created``, ``running``, ``interrupted`` (the journal records no end, but no process is writing to
             it), ``completed``, ``failed`` or ``stopped``.
         reason: Why the run ended, as recorded in the journal.
+        cause: The cause of that reason, if it has one.
         directory: The journal's directory.
         task: Name of the task.
         strategy: Name of the strategy.
@@ -103,6 +105,7 @@ class Run:
     name: str
     status: str
     reason: str | None
+    cause: Cause | None = None
     directory: str
     task: str
     strategy: str
@@ -198,6 +201,7 @@ class Attempt:
         opened_s: When the attempt started.
         closed_s: When the server stopped accepting replies.
         because: Why the attempt closed.
+        cause: The cause of that reason, if it has one.
         abandoned: Whether it ended without a quorum.
         landed: Number of updates received when it ended.
     """
@@ -211,6 +215,7 @@ class Attempt:
     opened_s: float
     closed_s: float | None
     because: str | None
+    cause: Cause | None = None
     abandoned: bool
     landed: int
 

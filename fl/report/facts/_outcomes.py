@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from fl.protocol._causes import DECLINED, Cause, has_cause
+from fl.causes import DECLINED, Cause
 from fl.report.facts import Outcome
 
 Status = Outcome | Literal["deferred"]
@@ -36,12 +36,12 @@ class Change(NamedTuple):
     """``None`` for all sites that have not replied."""
 
 
-def unanswered_outcome(because: str, *, is_abandoned: bool, is_masked: bool) -> Outcome:
-    """Return the outcome of the requests that had no reply when their attempt ended for this reason."""
-    if has_cause(because, Cause.BUDGET_SPENT) and not is_abandoned:
+def unanswered_outcome(cause: Cause | None, *, is_abandoned: bool, is_masked: bool) -> Outcome:
+    """Return the outcome of the requests that had no reply when their attempt ended with this cause."""
+    if cause is Cause.BUDGET_SPENT and not is_abandoned:
         return "spare"
-    if has_cause(because, *DECLINED):
+    if cause in DECLINED:
         return "spare"
-    # The reason does not record a timeout of a masked stage, or of a Flower app's message other than the last.
-    has_timed_out = is_masked or has_cause(because, Cause.DEADLINE, Cause.ALL_SETTLED)
+    # The cause does not record a timeout of a masked stage, or of a Flower app's message other than the last.
+    has_timed_out = is_masked or cause in (Cause.DEADLINE, Cause.ALL_SETTLED)
     return "silent" if is_abandoned or has_timed_out else "spare"

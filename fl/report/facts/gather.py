@@ -120,6 +120,7 @@ def _run(
         name=created.run,
         status=status,
         reason=reason,
+        cause=state.ended.cause if state.ended else None,
         waiting_for=suspension.waiting_for(state),
         directory=str(directory.absolute()),
         task=_name(config, "task"),

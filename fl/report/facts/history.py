@@ -379,11 +379,16 @@ class History:
         entry = self._round(event.round)
         is_abandoned = isinstance(event, events.RoundAbandoned)
         attempt = entry.attempts[-1] = dataclasses.replace(
-            entry.attempts[-1], closed_s=self._at_s, because=event.because, abandoned=is_abandoned, landed=landed
+            entry.attempts[-1],
+            closed_s=self._at_s,
+            because=event.because,
+            cause=event.cause,
+            abandoned=is_abandoned,
+            landed=landed,
         )
         entry.ended_s = self._at_s
         is_masked = entry.phase == "secagg" or bool(entry.masked_bytes)
-        outcome = unanswered_outcome(event.because, is_abandoned=is_abandoned, is_masked=is_masked)
+        outcome = unanswered_outcome(event.cause, is_abandoned=is_abandoned, is_masked=is_masked)
         reason = _timeout_reason(attempt) if outcome == "silent" else f"not waited for: {event.because}"
         if outcome == "silent" and is_masked and not attempt.abandoned:  # round.linger_s may precede the deadline
             reason = "no reply before a stage of secure aggregation closed"

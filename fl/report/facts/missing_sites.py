@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.causes import Cause
 from fl.config import share_or_count
 from fl.config._run_kinds import kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 
 _OUTAGES = frozenset(
@@ -38,19 +38,17 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     privacy = run_file.get("privacy") or {}
     takes_turns = privacy.get("rounds_each") and privacy.get("protects") == "site"  # cohorts then omit online sites
     missing = {
-        site: absence
-        for site, absence in found.absent.items()
-        if not takes_turns or not has_cause(absence.reason, Cause.OFFLINE)
+        site: absence for site, absence in found.absent.items() if not takes_turns or absence.cause is not Cause.OFFLINE
     }
     for site, wait in state.waits.items():
         # While the run continues, a site can still join when its training window opens.
-        is_too_late = state.ended or (is_pending(wait.reason) and found.selected)
-        if is_too_late and not has_cause(wait.reason, Cause.DECIDED) and site not in found.contributed:
-            missing.setdefault(site, Absence(wait.round, "refused", wait.reason))
+        is_too_late = state.ended or (is_pending(wait.cause) and found.selected)
+        if is_too_late and wait.cause is not Cause.DECIDED and site not in found.contributed:
+            missing.setdefault(site, Absence(wait.round, "refused", wait.reason, wait.cause))
     if found.has_full_round and not takes_turns:
-        waiting = {site for site, wait in state.waits.items() if not has_cause(wait.reason, Cause.DECIDED)}
+        waiting = {site for site, wait in state.waits.items() if wait.cause is not Cause.DECIDED}
         for site in set(named or expected_sites.load(journal)).difference(found.selected, waiting):
-            missing.setdefault(site, Absence(1, "site_lost", OFFLINE))
+            missing.setdefault(site, Absence(1, "site_lost", OFFLINE, Cause.OFFLINE))
     entry = state.rounds.get(state.committed_rounds + 1)
     if entry and entry.current and not state.ended:
         working = set(entry.current.cohort).difference(entry.failed)
@@ -90,7 +88,10 @@ def _asked_in_vain(state: RunState, config: Mapping[str, Any]) -> dict[str, str]
 def _of_query(state: RunState, journal: Path, expected: list[str]) -> dict[str, Absence]:
     if state.measured is None:
         return {}
-    missing = {site: Absence(0, "site_lost", OFFLINE) for site in set(expected).difference(state.measured.survivors)}
+    missing = {
+        site: Absence(0, "site_lost", OFFLINE, Cause.OFFLINE)
+        for site in set(expected).difference(state.measured.survivors)
+    }
     without = query_result(journal).get("without", {})
     return missing | {site: Absence(0, "task_failed", reason) for site, reason in without.items()}
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from fl import console
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, SitesError, StorageError, UnreachableError
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.serving import signing
 from fl.serving.release import _SCHEMA_FORMAT, DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
 from fl.system._formatting import join_names
@@ -374,9 +374,7 @@ def _site_line(site: ServingSite) -> str:
 
 def _check_result(serving: Serving, row: ReleaseRow) -> None:
     name, status = f"{row.alias} v{row.number}", f"fl model status {row.alias}"
-    if has_cause(row.reason, Cause.SCHEMA_BREAKS) or any(
-        has_cause(site.reason, Cause.SCHEMA_BREAKS) for site in serving.sites
-    ):
+    if has_tag(row.reason, Tag.SCHEMA_BREAKS) or any(has_tag(site.reason, Tag.SCHEMA_BREAKS) for site in serving.sites):
         status += "; if the change of the schema is intended, repeat the command with --new-schema"
     if row.state in ENDED:
         raise SitesError(f"{name} was {row.state}: {printable(row.reason)}", hint=status)

@@ -10,7 +10,7 @@ import hashlib
 from fl.errors import RefusedError
 from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
-from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES
+from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES, reason_in, set_reason
 from fl.link.files import DIGEST
 from fl.system._hashes import algorithm_of
 from fl.system.digests import _content_digest
@@ -34,6 +34,7 @@ def accept(message: DirectMessage, head: Head, reply: link.Envelope, files: File
     named = _store_files(message, head, reply, files)
     files.discard(message, keep=named)
     accepted = link.Envelope(head=reply.head, objects=reply.objects)  # a copy, without any unknown fields
+    set_reason(accepted, reason_in(reply))
     if reply.object_file.digest:
         accepted.object_file.digest = reply.object_file.digest
         accepted.object_file.size_bytes = reply.object_file.size_bytes

@@ -30,7 +30,7 @@ from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.link.files import DIGEST
 from fl.protocol._activity import State
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol.tags import Tag, with_tag
 from fl.system._hashes import FILE_DIGEST
 from server.gateway.counters import Counters
 from server.gateway.direct import replies
@@ -376,7 +376,7 @@ class Router:
             self._refuse(
                 node,
                 head.reply_to,
-                with_cause(f"message {head.reply_to[:16]} was not delivered to site {node.site}", Cause.NOT_NEEDED),
+                with_tag(f"message {head.reply_to[:16]} was not delivered to site {node.site}", Tag.NOT_NEEDED),
             )
         elif not isinstance(message.outcome, link.Envelope):
             self._settle(mailbox, head.reply_to, CANCELLED)
@@ -384,7 +384,7 @@ class Router:
             self._refuse(
                 node,
                 head.reply_to,
-                with_cause(f"message {head.reply_to[:16]} already has another reply", Cause.NOT_NEEDED),
+                with_tag(f"message {head.reply_to[:16]} already has another reply", Tag.NOT_NEEDED),
             )
         # Otherwise the site has resent its reply on a new stream, and the settlement follows the acknowledgement.
 

@@ -51,6 +51,8 @@ class Run(Base):
     """See ``server.scheduler.states``."""
     reason: Mapped[str] = mapped_column(Text, default="")
     """Human-readable reason for the state."""
+    cause: Mapped[str] = mapped_column(String(32), default="", server_default="")
+    """The ``fl.causes.Cause`` of a failed run's reason; empty if it has none."""
     config: Mapped[str] = mapped_column(Text)
     """The resolved run file, or the app's run config overrides, as JSON."""
     sites: Mapped[str] = mapped_column(Text, default="{}")
@@ -188,6 +190,8 @@ class Round(Base):
     quorum: Mapped[int]
     survivors: Mapped[int] = mapped_column(default=0)
     because: Mapped[str] = mapped_column(String(64), default="")
+    cause: Mapped[str] = mapped_column(String(32), default="", server_default="")
+    """The ``fl.causes.Cause`` of ``because``; empty if it has none."""
     """Why it was closed or abandoned."""
     until_s: Mapped[float | None]
     """Deadline of the current attempt."""
@@ -219,6 +223,8 @@ class RoundReply(Base):
     """``asked``, ``landed`` (received), ``failed``, ``late``, ``missing``, or ``waits`` (for its training window)."""
     code: Mapped[str] = mapped_column(String(32), default="")
     reason: Mapped[str] = mapped_column(Text, default="")
+    cause: Mapped[str] = mapped_column(String(32), default="", server_default="")
+    """The ``fl.causes.Cause`` of ``reason``; empty if it has none."""
     at_s: Mapped[float]
     waited_s: Mapped[float | None]
     size_bytes: Mapped[int] = mapped_column(BigInteger, default=0)

@@ -10,7 +10,7 @@ import dataclasses
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.serving.release import DEFAULT_PROJECT, Limits
 from server.store.releases import ENDED
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
@@ -38,7 +38,7 @@ def is_stranded(serving: Serving, site: ServingSite) -> bool:
     remaining = remaining_version(serving, site)
     if _is_intended(serving, site, remaining):
         return False
-    if site.state in NOT_INSTALLED and not has_cause(site.reason, Cause.SCHEMA_UNACCEPTED):
+    if site.state in NOT_INSTALLED and not has_tag(site.reason, Tag.SCHEMA_UNACCEPTED):
         return max(site.active, site.previous) > site.assigned
     return site.latest > site.assigned or (site.latest == site.assigned and site.state == "withdrawn")
 
@@ -78,7 +78,7 @@ def new_releases(serving: Serving, sites: Sequence[ServingSite], *options: str) 
 
 def retry_option(reasons: Iterable[str]) -> str:
     """Return the option with which a release that failed for these reasons can be repeated."""
-    return "--new-schema" if any(has_cause(reason, Cause.SCHEMA_BREAKS) for reason in reasons) else "--retry"
+    return "--new-schema" if any(has_tag(reason, Tag.SCHEMA_BREAKS) for reason in reasons) else "--retry"
 
 
 def _is_intended(serving: Serving, site: ServingSite, number: int) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.config.names import printable
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.serving.release import DEFAULT_PROJECT
 from fl.system._formatting import join_names
 from fl.system.text import counted
@@ -251,9 +251,9 @@ def _fixes(serving: Serving) -> Iterator[str]:
             fix = "restore the connection; see fl server site list"
         elif site.is_quarantined:
             fix = "end the quarantine; see fl server site list"
-        elif has_cause(site.reason, Cause.SCHEMA_UNACCEPTED):
+        elif has_tag(site.reason, Tag.SCHEMA_UNACCEPTED):
             fix = f"the owner runs fl site model accept {serving.alias}"
-        elif has_cause(site.reason, Cause.NO_ARTIFACT):
+        elif has_tag(site.reason, Tag.NO_ARTIFACT):
             fix = f"upload the file again: {next(_convergence.new_releases(serving, [site]))}"
         waiting[fix].append(site)
     yield from (f"at {_names(sites)}, {fix}" for fix, sites in waiting.items())

@@ -9,7 +9,6 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from fl.config.names import printable
-from fl.protocol._causes import DECLINED, has_cause
 from fl.report.formatting import seconds
 from server.scheduler._timing import Timing
 from server.store.tables import Round, RoundReply, Run
@@ -44,7 +43,7 @@ def _abandoned(now_s: float, run: Run, newest: Round) -> Delay | None:
     if not is_repeated:
         return None
     for attempt in reversed(Timing.of(run.summary).attempts):
-        is_expected = attempt.is_postponed or has_cause(attempt.abandoned, *DECLINED)
+        is_expected = attempt.is_postponed or attempt.is_declined
         if attempt.abandoned and attempt.ended_s and not is_expected:
             what = f"attempt {attempt.number} of round {attempt.round:,}"
             words = f"{what} was abandoned at {clock(attempt.ended_s, now_s)}: {printable(attempt.abandoned)}"

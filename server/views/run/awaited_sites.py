@@ -9,8 +9,9 @@ from pathlib import Path
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
+from fl.causes import Reason
 from fl.journal import expected_sites
-from fl.protocol import _room, revocation
+from fl.protocol import _room
 from fl.report.final_steps import FinalSteps
 from server.store.tables import RoundReply, Run, Site
 from server.views.site.condition import OFFLINE_AFTER_S
@@ -21,14 +22,14 @@ def is_online(now_s: float) -> ColumnElement[bool]:
     return (Site.seen_s > now_s - OFFLINE_AFTER_S) & Site.disconnected_s.is_(None)
 
 
-def absent_sites(session: Session, now_s: float, sites: Collection[str]) -> dict[str, str]:
-    """Return those of these sites that are offline or revoked, with the reasons that ``_room.describe`` takes."""
+def absent_sites(session: Session, now_s: float, sites: Collection[str]) -> dict[str, Reason]:
+    """Return those of these sites that are offline or revoked, with the reasons."""
     if not sites:
         return {}
     is_absent = (Site.state == "revoked") | Site.seen_s.is_(None) | ~is_online(now_s)
     found = session.execute(select(Site.id, Site.state).where(is_absent))
     wanted = set(sites)
-    return {site: revocation.REASON if state == "revoked" else _room.OFFLINE for site, state in found if site in wanted}
+    return {site: _room.REVOKED if state == "revoked" else _room.OFFLINE for site, state in found if site in wanted}
 
 
 def usable_sites(session: Session, run: Run) -> Collection[str]:

@@ -6,7 +6,7 @@ import dataclasses
 
 from sqlalchemy.orm import Session
 
-from fl.protocol._causes import Cause, has_cause
+from fl.causes import Cause
 from server.store.tables import Run
 from server.views.run.awaited_sites import absent_sites, final_steps_of
 from server.views.run.waits import Waits
@@ -28,7 +28,7 @@ def resume_choices(session: Session, now_s: float, run: Run, waits: Waits | None
     """Return the choices for a run, given its entry in the result of ``waits``."""
     return ResumeChoices(
         without=tuple(_blocking_sites(session, now_s, run, waits)[:MAX_SITES]),
-        reset_missing_state=run.state == "failed" and has_cause(run.reason, Cause.STATE_MISSING),
+        reset_missing_state=run.state == "failed" and run.cause == Cause.STATE_MISSING,
     )
 
 
@@ -41,6 +41,6 @@ def _blocking_sites(session: Session, now_s: float, run: Run, waits: Waits | Non
     if run.state not in ("paused", "stopped", "failed"):  # its ServerApp holds the journal
         return []
     absent = absent_sites(session, now_s, steps.sites)
-    if run.state == "failed" and has_cause(run.reason, Cause.FINAL_STEP):  # an online site may have failed the step
+    if run.state == "failed" and run.cause == Cause.FINAL_STEP:  # an online site may have failed the step
         return sorted(steps.sites, key=lambda site: site not in absent)
     return sorted(absent)

@@ -11,8 +11,8 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.causes import PENDING, stored_cause
 from fl.errors import InputError
-from fl.protocol.approval import is_pending
 from fl.report.facts._outcomes import unanswered_outcome
 from fl.system.text import counted
 from server.scheduler.states import FINISHED
@@ -200,7 +200,7 @@ def timeline(
 
 def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, str]:
     """Return why sites dropped out of each round, most frequent reason first."""
-    group = (RoundReply.round, RoundReply.outcome, RoundReply.reason)
+    group = (RoundReply.round, RoundReply.outcome, RoundReply.reason, RoundReply.cause)
     found = session.execute(
         select(*group, func.count(), func.min(RoundReply.site), func.min(RoundReply.phase))
         .join(Round, (Round.run == RoundReply.run) & (Round.number == RoundReply.round))
@@ -216,14 +216,16 @@ def _reasons(session: Session, run: int, shown: Sequence[Round]) -> dict[int, st
     )
     by_number = {row.number: row for row in shown}
     by_round: dict[int, list[str]] = defaultdict(list)
-    for number, outcome, reason, count, site, phase in found:
+    for number, outcome, reason, cause, count, site, phase in found:
         row = by_number[number]
-        unanswered = unanswered_outcome(row.because, is_abandoned=row.state == "abandoned", is_masked=phase == "secagg")
+        unanswered = unanswered_outcome(
+            stored_cause(row.cause), is_abandoned=row.state == "abandoned", is_masked=phase == "secagg"
+        )
         label = {
             "failed": "failed",
             "late": "replied too late",
             "missing": "not waited for" if unanswered == "spare" else "sent no answer",
-        }.get(outcome, "not approved yet" if is_pending(reason) else "outside the training window")
+        }.get(outcome, "not approved yet" if cause in PENDING else "outside the training window")
         by_round[number].append(f"{site if count == 1 else count} {label}{f': {reason}' if reason else ''}")
     return {
         number: "; ".join(descriptions[:REASONS])

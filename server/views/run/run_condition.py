@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from pydantic import TypeAdapter
 
+from fl.causes import stored_cause
 from fl.report import waiting
 from fl.report.condition import Condition, Level, condition_of, remedy
 from fl.report.formatting import plural, progress
@@ -169,7 +170,7 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
     if run.state in ("failed", "paused", "stopped") and run.has_journal and run.resume_disabled:
         return log
     if run.state == "failed" and run.has_journal:
-        fix = remedy(run.reason, run.rounds_done, summary, is_app=run.is_app)
+        fix = remedy(stored_cause(run.cause), run.rounds_done, summary, is_app=run.is_app)
         if fix.first_step and fix.resumes:
             return advise(f"{fix.first_step}, then: {resume}", "resume", is_complete=False)
         if fix.first_step:

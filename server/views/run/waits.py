@@ -5,20 +5,19 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
 
+from fl.causes import PENDING, Cause, Reason, stored_cause
 from fl.config import load
 from fl.config._run_kinds import is_masked
 from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
-from fl.protocol._causes import Cause, has_cause, without_causes
-from fl.protocol.approval import is_pending
 from fl.report.waiting import Deadline
 from fl.system.text import counted
 from server._activity import SiteRequest
@@ -184,7 +183,7 @@ def _for_requests(session: Session, now_s: float, run: Run, requests: Mapping[st
     return dataclasses.replace(wait, words=f"{words}; {_room.describe(absent)}", is_held_up=True)
 
 
-def _naming(wait: Waits, absent: Mapping[str, str]) -> Waits:
+def _naming(wait: Waits, absent: Mapping[str, Reason]) -> Waits:
     if not absent:
         return wait
     return dataclasses.replace(wait, words=f"{wait.words}; {_room.describe(absent)}", sites=_with_sites(wait, absent))
@@ -194,7 +193,7 @@ def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
     """Return the wait of a run that lacks a site after its last round, and has not been suspended yet."""
     steps = final_steps_of(run)
     absent = absent_sites(session, now_s, steps.sites if steps else ())
-    offline = {site: reason for site, reason in absent.items() if not has_cause(reason, Cause.REVOKED)}
+    offline = {site: reason for site, reason in absent.items() if reason.cause is not Cause.REVOKED}
     if not offline or any(one.state is not State.SILENT for one in _requests.of_run(session, now_s, run).values()):
         return None
     query = select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(sorted(offline)[:MAX_SITES_IN_QUERY]))
@@ -276,8 +275,8 @@ def _for_reconnection(session: Session, now_s: float, run: Run) -> Waits | None:
 
 def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Waits:
     if wait.cause == "approval":
-        reasons = _latest_waits(session, run, wait.sites).values()
-        return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites, reasons=reasons)
+        causes = [reason.cause for reason in _latest_waits(session, run, wait.sites).values()]
+        return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites, causes=causes)
     if wait.cause == "training_window":
         return _for_windows(session, now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     full = _without_space(session, now_s, run)
@@ -327,7 +326,7 @@ def _for_windows(
 ) -> Waits:
     if reasons := _awaited_owners(session, run, sites):
         names = sorted(reasons)
-        words = f"waits for the owner of {format_site_names(names)}: {without_causes(reasons[names[0]])}"
+        words = f"waits for the owner of {format_site_names(names)}: {reasons[names[0]]}"
         return _held_up(run, words, names, since_s, None)
     words = f"waits for the training window of {format_site_names(sites, total)}{_until(until_s, now_s)}"
     return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_hours=True, at_deadline="opens")
@@ -336,17 +335,19 @@ def _for_windows(
 def _awaited_owners(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
     """Return the reason of each of these sites whose latest wait only its owner can end."""
     waits = _latest_waits(session, run, sites)
-    return {site: reason for site, reason in waits.items() if has_cause(reason, Cause.OWNER)}
+    return {site: wait.text for site, wait in waits.items() if wait.cause is Cause.OWNER}
 
 
-def _latest_waits(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
+def _latest_waits(session: Session, run: Run, sites: Sequence[str]) -> dict[str, Reason]:
     latest = (
         select(func.max(RoundReply.number))
         .where(RoundReply.run == run.number, RoundReply.outcome == "waits")
         .group_by(RoundReply.site)
     )
-    waits = session.execute(select(RoundReply.site, RoundReply.reason).where(RoundReply.number.in_(latest)))
-    return {site: reason for site, reason in waits if site in sites}
+    waits = session.execute(
+        select(RoundReply.site, RoundReply.reason, RoundReply.cause).where(RoundReply.number.in_(latest))
+    )
+    return {site: Reason(text, stored_cause(cause)) for site, text, cause in waits if site in sites}
 
 
 def _for_approval(
@@ -356,11 +357,11 @@ def _for_approval(
     until_s: float | None,
     total: int = 0,
     *,
-    reasons: Iterable[str] = (),
+    causes: Collection[str | None] = (),
 ) -> Waits:
     names = ", ".join(sites) if len(sites) <= MAX_NAMED_SITES else format_site_names(sites, total)
     words = f"waiting for approval by {names}"
-    if any(has_cause(reason, Cause.UNMASKED) for reason in reasons):
+    if Cause.UNMASKED in causes:
         words += "; the run is not masked"
     wait = _held_up(run, words, sites, since_s, until_s)
     return dataclasses.replace(wait, is_for_approval=True, at_deadline="needs_quorum")
@@ -393,9 +394,9 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
         .order_by(RoundReply.site, RoundReply.at_s, RoundReply.number)
     )
     latest = {change.site: change for change in changes}.values()
-    if held := [change for change in latest if is_pending(change.reason) and (change.until_s or 0.0) > now_s]:
+    if held := [change for change in latest if change.cause in PENDING and (change.until_s or 0.0) > now_s]:
         since_s, until_s = min(change.at_s for change in held), max(change.until_s or 0.0 for change in held)
-        return _for_approval(run, [it.site for it in held], since_s, until_s, reasons=[it.reason for it in held])
+        return _for_approval(run, [it.site for it in held], since_s, until_s, causes=[it.cause for it in held])
     return _for_replies(session, now_s, run, max((change.at_s for change in latest), default=0.0))
 
 
@@ -477,13 +478,13 @@ def _for_closed_sites(session: Session, now_s: float, run: Run, newest: Round | 
     This covers the seconds before a run is suspended, and the waits that are too short for that.
     """
     refusals = session.execute(
-        select(RoundReply.site, RoundReply.reason, RoundReply.until_s, RoundReply.at_s)
+        select(RoundReply.site, RoundReply.cause, RoundReply.until_s, RoundReply.at_s)
         .where(RoundReply.run == run.number, RoundReply.outcome == "waits")
         .where(RoundReply.round >= (newest.number if newest else 0))
         .order_by(RoundReply.at_s, RoundReply.number)
     )
     latest = {refusal.site: refusal for refusal in refusals}.values()
-    closed = [refusal for refusal in latest if (refusal.until_s or 0.0) > now_s and not is_pending(refusal.reason)]
+    closed = [refusal for refusal in latest if (refusal.until_s or 0.0) > now_s and refusal.cause not in PENDING]
     if not closed:
         return None
     committed_s = (newest.committed_s or 0.0) if newest else 0.0

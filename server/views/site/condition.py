@@ -13,7 +13,7 @@ from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol import handshake
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 from fl.system._hangs import SHOWN_FOR_S
 from server._activity import REFRESH_S
 from server.registry.ca import DAY_S
@@ -182,7 +182,7 @@ def needs_last_success(report: SiteReport) -> bool:
 
 def is_temporary(refused: Refused) -> bool:
     """Return whether a refusal only applies the owner's hours or daily budget."""
-    return refused.until_s is not None or has_cause(str(refused.reason), Cause.TRAINING_WINDOW)
+    return refused.until_s is not None or has_tag(str(refused.reason), Tag.TRAINING_WINDOW)
 
 
 def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from flwr.app import Context
 
-from fl.errors import FLError, RunError, StorageError
+from fl.errors import FLError, RunError, StorageError, cause_of
 from fl.flower.apps import hooks
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
@@ -60,7 +60,7 @@ def record(
         except RunError as err:
             if sum(map(len, grid.errors.values())) < grid.answered:
                 raise
-            journal.append(events.RunEnded(status="failed", reason=err.message))
+            journal.append(events.RunEnded(status="failed", reason=err.message, cause=err.cause))
             return context
     except BaseException as err:
         with contextlib.suppress(StorageError):  # the first error explains more
@@ -77,4 +77,4 @@ def _ended_by(err: BaseException) -> events.RunEnded:
     if isinstance(err, KeyboardInterrupt):
         return events.RunEnded(status="stopped", reason="interrupted")
     reason = err.message if isinstance(err, FLError) else f"{type(err).__name__}: {err}"
-    return events.RunEnded(status="failed", reason=reason)
+    return events.RunEnded(status="failed", reason=reason, cause=cause_of(err))

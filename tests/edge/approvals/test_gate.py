@@ -35,7 +35,7 @@ def submit(home, request):
     """Send a request that becomes pending, and return its study."""
     with pytest.raises(NotNowError) as caught:
         ask(home, request)
-    assert is_pending(caught.value.message)
+    assert is_pending(caught.value.cause)
     return next(entry for entry in store.entries(home) if entry.id in caught.value.message)
 
 

@@ -9,10 +9,11 @@ import tomli_w
 from edge.admission import admit
 from edge.approvals import app_masks
 from edge.approvals.app_masks import Masks
+from fl.causes import Cause
 from fl.errors import NotNowError, RefusedError
 from fl.flower.wire import bundles
 from fl.policy.loader import Policy
-from fl.protocol.approval import pending_causes, pending_study
+from fl.protocol.approval import pending_causes
 from fl.protocol.operations import CheckData, Train
 from fl.runfile import options
 from fl.tasks import registry
@@ -52,7 +53,8 @@ def waits(site, request):
     with pytest.raises(NotNowError) as caught:
         admitted(site, request)
     assert pending_causes(caught.value.message) == "the site's own results would leave it unmasked"
-    return pending_study(caught.value.message)
+    assert caught.value.cause is Cause.UNMASKED
+    return caught.value.study
 
 
 def answer(site, admission, request):

@@ -23,8 +23,9 @@ from tests.support.egress import entries, findings, make_home
 
 # Before the bar: can depend on records, so an entry has it or, for arrays, describes it. After the bar: cannot.
 FIELDS = {
-    Reply: "num_examples metrics sums arrays report payload vector failure warnings fingerprint | site request release",
-    Failure: "code reason | until_s",
+    Reply: "num_examples metrics sums arrays report payload vector failure warnings fingerprint refusal_cause"
+    " | site request release",
+    Failure: "code reason cause | until_s study",
     Column: "| name kind values since is_input",
     requirements.Report: "| unmet cannot_start unchecked",
     requirements.Unmet: "| index kind detail",
@@ -62,7 +63,8 @@ LINK_FIELDS = {
     "FileRef": "digest size_bytes |",
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
-    "Envelope": "head objects object_file files | prefetch stage is_query",
+    "Envelope": "head objects object_file files error | prefetch stage is_query",
+    "ErrorDetails": "cause | until_s study",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
     " node_proof revision",
 }

@@ -12,6 +12,7 @@ from edge.egress import _pause
 from edge.link import _clearance
 from edge.link.direct.direct_outbox import DirectOutbox
 from edge.spool.inbox import Inbox
+from fl.causes import Cause, Reason
 from fl.flower.wire import messages
 from fl.flower.wire.heads import error_envelope, pending_message
 from fl.link import link_pb2 as wire
@@ -57,7 +58,7 @@ async def refusal(it):
     await until(lambda: heads(it) and heads(it)[-1].error.code == messages.REFUSED)
     assert not has_update(it)
     assert not list(it.home.files.glob("up/*"))
-    return heads(it)[-1].error.reason
+    return await it.centre.reason()
 
 
 def withheld(it):
@@ -69,7 +70,7 @@ async def test_a_rejected_reply_is_replaced_by_a_refusal(it):
     path, deliver = await admitted(it)
     decide(it.home, "reject")
     await deliver()
-    assert "the owner rejected study" in await refusal(it)
+    assert "the owner rejected study" in (await refusal(it)).text
     assert (len(heads(it)), withheld(it), store.read(it.home, path)) == (1, ["unsent"], None)
 
 
@@ -80,7 +81,9 @@ async def test_a_pause_stops_an_upload(it):
     await deliver()
     await until(lambda: "put" in it.centre.file_calls)
     _pause.pause(it.home)
-    assert "paused this site [again from" in await refusal(it)
+    reason = await refusal(it)
+    assert reason.cause is Cause.OWNER
+    assert reason.until_s
     assert withheld(it) == ["interrupted"]
 
 
@@ -106,7 +109,9 @@ async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, content
     if content is not None:
         path.write_bytes(content)
     await deliver()
-    assert f"{_clearance.UNPERMITTED} [again from" in await refusal(it)
+    reason = await refusal(it)
+    assert reason.text == _clearance.UNPERMITTED
+    assert reason.until_s
     (entry,) = entries(it.home, "withheld")
     assert (entry["outcome"], entry["run_id"], entry["reason"]) == ("unsent", "7", _clearance.UNPERMITTED)
     assert entries(it.home, "reply")[-1]["refusal"] == _clearance.UNPERMITTED
@@ -117,8 +122,8 @@ async def test_an_error_without_a_permit_is_withheld_too(it):
     message = await it.centre.deliver()
     await arrived(it.home, message)
     head = pending_message(message.head).head
-    Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, "patient 17"))
-    assert _clearance.UNPERMITTED in await refusal(it)
+    Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, Reason("patient 17")))
+    assert _clearance.UNPERMITTED in (await refusal(it)).text
     assert len(heads(it)) == 1
 
 
@@ -139,7 +144,7 @@ async def test_an_error_whose_permit_cannot_be_written_leaves_from_memory_and_is
     it.home.permits.write_text("")
     _pause.pause(it.home)
     await it.centre.deliver()
-    assert _pause.REASON in await refusal(it)
+    assert _pause.REASON in (await refusal(it)).text
     assert not Inbox(it.home).replies()
 
 
@@ -166,14 +171,14 @@ async def test_a_pause_that_the_link_never_saw_still_discards_the_reply(it):
     _pause.pause(it.home)
     _pause.resume(it.home)
     await deliver()
-    assert "paused this site after the task began" in await refusal(it)
+    assert "paused this site after the task began" in (await refusal(it)).text
 
 
 @scenario()
 async def test_a_paused_site_downloads_nothing(it):
     _pause.pause(it.home)
     await it.centre.deliver(model=b"a model")
-    assert _pause.REASON in await refusal(it)
+    assert _pause.REASON in (await refusal(it)).text
     assert not it.centre.file_calls
 
 

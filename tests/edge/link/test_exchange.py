@@ -14,6 +14,7 @@ from edge.request import SiteRequest
 from edge.spool import _standby, datagrams, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
+from fl.causes import Cause, Reason
 from fl.errors import StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as wire
@@ -399,7 +400,7 @@ async def test_a_full_disk_causes_an_error_reply_without_local_paths(it, monkeyp
 
     monkeypatch.setattr("edge.spool.inbox.write_atomic", fail)
     await it.centre.deliver()
-    assert (await it.centre.error()).reason == "the message cannot be written to the site's disk"
+    assert await it.centre.reason() == Reason("the message cannot be written to the site's disk", Cause.DISK_FULL)
     assert "no space left" in it.status.as_dict()["failed"][0]["reason"]
 
 

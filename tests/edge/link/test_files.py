@@ -13,7 +13,7 @@ from edge.connection import limits
 from edge.connection.files import Files
 from edge.link import show
 from edge.spool.datagrams import NotificationSocket
-from fl.flower.wire import deadlines, messages
+from fl.flower.wire import deadlines
 from fl.link.files import DamagedError
 from fl.link.link_pb2 import Settlement
 from tests.support.link.direct_centre import answer, arrived, id_of
@@ -252,9 +252,9 @@ def test_a_round_that_would_not_fit_is_refused_before_any_transfer(tmp_path, pol
         async with world(tmp_path, centre=centre) as it:
             it.home.policy.write_text(f"[limits]\n{policy}\n")
             await deliver_at_noon(it, up_bytes, HOUR_S, spent_bytes=2 * MIB)
-            reason, until_s = messages.split_retry_time((await centre.error()).reason)
-            assert words in reason
-            assert (until_s is not None) == is_for_now
+            reason = await centre.reason()
+            assert words in reason.text
+            assert (reason.until_s is not None) == is_for_now
             assert centre.counters.total.down_bytes == 0
 
     asyncio.run(scenario())
@@ -286,7 +286,11 @@ def test_a_full_disk_during_a_download_is_reported_without_a_path(tmp_path, monk
             runner, notes = NotificationSocket(it.home.runner_socket), []
             await arrived(it.home, await centre.deliver_model(CONTENT))
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
-            assert {"missing": DIGEST, "reason": "it cannot be written to the site's disk"} in notes
+            assert {
+                "missing": DIGEST,
+                "reason": "it cannot be written to the site's disk",
+                "cause": "disk_full",
+            } in notes
             runner.close()
 
     write = os.write

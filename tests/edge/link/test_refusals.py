@@ -10,8 +10,8 @@ from flwr.proto.message_pb2 import Message
 
 from edge.spool.inbox import Inbox
 from edge.status.usage import Usage
+from fl.causes import Cause
 from fl.flower.grid import FAILURES
-from fl.flower.wire import messages
 from fl.link import report
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import object_id
@@ -56,10 +56,11 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
             assert FAILURES[reply.error.code] == "refused"
             assert words in reply.error.reason
             assert "the policy of site site-1" in reply.error.reason
-            reason, until_s = messages.split_retry_time(reply.error.reason)
+            reason = await it.centre.reason()
+            until_s = reason.until_s
             assert (until_s is not None) == ("[hours]" in policy)
             assert until_s is None or time.time() < until_s < time.time() + 86_400
-            assert "again from" not in reason
+            assert reason.cause == (Cause.TRAINING_WINDOW if "[hours]" in policy else None)
             # the owner and the centre
             await until(lambda: it.home.status.exists() and read(it.home.status)["refused"])
             (entry,) = read(it.home.status)["refused"]

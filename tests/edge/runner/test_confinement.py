@@ -19,7 +19,7 @@ from fl import cli
 from fl.config._project import manifest
 from fl.flower import records, signing
 from fl.flower.wire import bundles
-from fl.protocol.approval import is_pending
+from fl.protocol.approval import PENDING
 from fl.protocol.operations import Initialise
 from fl.protocol.study import Study
 from fl.system.standalone.fedfleet_refusals import EXPLANATIONS
@@ -265,7 +265,7 @@ def test_only_an_approval_or_the_key_grants_the_network(site, decoys, tmp_path, 
 
     assert "apps.network = true" in post()
     site.policy.write_text(WITH_APPROVALS)
-    assert is_pending(post())
+    assert PENDING in post()
     (entry,) = store.pending(Home(site.home))
     capsys.readouterr()
     assert cli.run(["site", "study", "show", entry.id, "--json", "--home", str(site.home)]) == 0
@@ -297,7 +297,7 @@ def test_a_kernel_that_cannot_confine_needs_the_owners_word(make_site, decoys, t
     site.start(script=WITHOUT.format("confinement.landlock_abi = lambda: 1"))
     assert "cannot confine" in ask(site, "app", posting(decoys), tmp_path)
     site.policy.write_text(WITH_APPROVALS)
-    assert is_pending(ask(site, "app", posting(decoys), tmp_path))
+    assert PENDING in ask(site, "app", posting(decoys), tmp_path)
     assert not decoys.reached()
 
     (entry,) = store.pending(Home(site.home))

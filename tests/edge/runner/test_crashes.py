@@ -5,6 +5,8 @@ import signal
 
 import pytest
 
+from fl.causes import Cause
+from fl.flower.wire.messages import reason_of
 from tests.support.probe_apps import app_of
 from tests.support.runner import sites
 from tests.support.waiting import wait_until
@@ -136,6 +138,7 @@ def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_s
     error = error_of(site.node.take(SOON_S))
     assert error.code == 8
     assert "runner was restarted while it was handling this message" in error.reason
+    assert reason_of(error).cause is Cause.RESTARTED
     wait_until(lambda: not os.path.exists(f"/proc/{mark.read_text()}"), otherwise="the app outlives its runner")
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 

@@ -15,6 +15,7 @@ from fl.config._project import manifest
 from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
 from fl.flower.wire import bundles
+from fl.flower.wire.messages import reason_of
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Initialise, Ping, Train
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
@@ -86,7 +87,7 @@ def test_the_owner_sees_a_missing_wheel_first_and_adds_it_without_a_new_approval
     home = Home(site.home)
     site.policy.write_text(approvals.POLICY + "[apps]\nallow = []\n")
     refusal = ask(site, Ping(with_requirements=True))
-    assert is_pending(refusal.reason)
+    assert is_pending(reason_of(refusal).cause)
     assert "tool" not in refusal.reason
     shown = study(capsys, home, "show")
     for line in (*FILES, "numpy: available", f"tool: lacking ({NO_WHEEL})"):

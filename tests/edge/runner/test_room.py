@@ -11,6 +11,7 @@ from edge.runner.pods.config import PodConfig
 from edge.runner.pods.failures import PodProblem
 from edge.runner.task_state import TaskState
 from edge.status import _pending_pod
+from fl.causes import Reason
 from fl.errors import BusyError
 from fl.protocol import _room
 from fl.worker._update_slot import PREFIX, UPDATE, Offer
@@ -105,11 +106,12 @@ def reach_start_limit(site, step=MASK):
 @pytest.mark.parametrize("awaited", ["gpu", "quota", "queue"])
 def test_a_postponed_task_keeps_its_place_and_its_pod_serves_the_next_attempt(site, cluster, awaited):
     colleague = Colleague(cluster, awaited)
-    assert reach_start_limit(site).failure == _room.reason_for(awaited)
+    outcome = reach_start_limit(site)
+    assert Reason(outcome.failure, outcome.cause) == _room.reason_for(awaited)
     site.executor.release(run="a")  # the run is suspended
     site.executor.idle()
     assert (_pending_pod.read(site.home), site.executor.holds_gpu) == (_pending_pod.Awaited("", awaited), False)
-    assert site.attempt(PING).failure == _room.reason_for(awaited)
+    assert site.attempt(PING).failure == _room.reason_for(awaited).text
     site.run(dataclasses.replace(PING, run="needs no GPU"))
 
     colleague.leave(site)

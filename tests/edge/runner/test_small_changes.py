@@ -11,6 +11,7 @@ from edge.home import Home
 from edge.runner import _data_versions
 from edge.spool import studies
 from fl.flower import records
+from fl.flower.wire.messages import reason_of
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from fl.protocol.study import Study
@@ -59,7 +60,7 @@ class Hospital(Owner):
         )
         self.reply = self.site.ask(BUILTIN_BUNDLE, records.encode_job(job, None), run_id=run_id, kind="query")
         if self.reply.has_error():
-            return "held" if is_pending(self.reply.error.reason) else self.reply.error.reason
+            return "held" if is_pending(reason_of(self.reply.error).cause) else self.reply.error.reason
         failure = records.decode_reply("", job.request, self.reply.content).failure
         return failure.reason if failure else "answered"
 

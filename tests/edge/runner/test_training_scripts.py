@@ -19,7 +19,7 @@ from fl.config import to_dict
 from fl.flower import records, signing
 from fl.flower.wire import bundles
 from fl.privacy.section import PrivacySection
-from fl.protocol.approval import is_pending
+from fl.protocol.approval import PENDING
 from fl.protocol.operations import CountClasses, Initialise, Train
 from fl.protocol.study import Study
 from fl.tasks.data import fingerprints
@@ -158,7 +158,7 @@ def test_the_review_shows_the_command_and_a_revocation_ends_the_script_and_erase
     site.policy.write_text(approvals.POLICY + "[apps]\nallow = []\n")
     inside = "os.fork() or (os.setsid(), (args.work / str(os.getpid())).touch()); __import__('time').sleep(600)"
     table, bundle = project = bundled(tmp_path, stateless(script(inside=inside)), arguments=WITH_WORK)
-    assert is_pending(ask(site, project, run_id=4))
+    assert PENDING in ask(site, project, run_id=4)
     (study,) = store.entries(home)
     shown = " ".join(fl("study", "show", study.id).split())
     for words in ("python train.py --data '{data}' --work '{work}'", "cannot verify it", "up to 1 MiB of files"):

@@ -5,8 +5,10 @@ import pytest
 from edge.approvals import _gaps, store
 from edge.approvals.store import Decision
 from edge.datasets import Dataset
+from fl import disclosure
 from fl.aggregation import suspension
-from fl.errors import NotNowError, RefusedError, TooFewSitesError
+from fl.causes import Cause
+from fl.errors import RefusedError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
@@ -69,8 +71,7 @@ class Federation:
         try:
             return ask(home, asked, (GAP, *unmasked), now_s=self.now_s)
         except RefusedError as err:
-            until_s = err.until_s if isinstance(err, NotNowError) else None
-            failure = Failure(code="refused", reason=err.message, until_s=until_s)
+            failure = Failure.of("refused", disclosure.reason_for(err, err.message))
             self.refusals.append(Reply(site=site, request=request, failure=failure))
             return False
 
@@ -159,7 +160,7 @@ def test_a_query_waits_for_a_training_window_that_it_needs_but_a_data_check_does
 
     def admits(site, request):
         if site == "site-3" and sites.now_s < opens_s:
-            failure = Failure(code="refused", reason="outside hours.work", until_s=opens_s)
+            failure = Failure(code="refused", reason="outside hours.work", until_s=opens_s, cause=Cause.TRAINING_WINDOW)
             sites.refusals.append(Reply(site=site, request=request, failure=failure))
             return False
         return True

@@ -15,8 +15,8 @@ from fl.data import data_warnings
 from fl.errors import RunError
 from fl.flower import records
 from fl.journal.checkpoint import model_path
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.port import Reply, Request
+from fl.protocol.tags import Tag, has_tag
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.shards import divide
@@ -223,9 +223,7 @@ def test_the_overlap_with_an_ancestors_split_is_reported_for_its_descendants(tmp
     run(tmp_path / "first", data, evaluation={"split": "position"})
     start = {"rounds": 1, "initial_model": str(model(tmp_path / "first"))}
     run(tmp_path / "child", data, run=start, evaluation={"split": "hash"})
-    assert any(
-        has_cause(it, Cause.OVERLAP) for it in ask(tmp_path / "gate", data, model(tmp_path / "child"))["warnings"]
-    )
+    assert any(has_tag(it, Tag.OVERLAP) for it in ask(tmp_path / "gate", data, model(tmp_path / "child"))["warnings"])
 
 
 def test_a_private_split_by_content_does_not_count_as_an_overlap(tmp_path):
@@ -233,7 +231,7 @@ def test_a_private_split_by_content_does_not_count_as_an_overlap(tmp_path):
     tables = {"task": task, "secure": True, "privacy": {"epsilon": 3.0}, "training": {}}
     run(tmp_path / "first", data, **tables)
     (warning,) = ask(tmp_path / "gate", data, model(tmp_path / "first"), **tables)["warnings"]
-    assert not has_cause(warning, Cause.OVERLAP)
+    assert not has_tag(warning, Tag.OVERLAP)
 
 
 def test_new_training_examples_beside_a_marked_test_set_are_no_reason_to_warn(tmp_path):

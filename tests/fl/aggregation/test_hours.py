@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from fl.aggregation.secure import Credentials
+from fl.causes import Cause
 from fl.errors import ConfigError, TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import EVENTS, load_state, read
@@ -45,7 +46,12 @@ def allows(time: SimulatedTime, start: float, end: float, *, clock_s: float = 0.
         if (start <= hour < end) if start < end else (hour >= start or hour < end):
             return None
         until_s = now_s + (start - hour) % 24 * HOUR_S
-        return Failure(code="refused", reason="outside hours.work of this site's policy", until_s=until_s)
+        return Failure(
+            code="refused",
+            reason="outside hours.work of this site's policy",
+            until_s=until_s,
+            cause=Cause.TRAINING_WINDOW,
+        )
 
     return refuse
 

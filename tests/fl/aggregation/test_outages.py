@@ -18,7 +18,7 @@ from tests.support.rounds.simulator import run_config
 DAY_S = 86_400.0
 FAILURES = {
     "offline": Failure(code="site_lost", reason="the node is unavailable"),
-    "gpu": Failure(code="task_crashed", reason=_room.reason_for("gpu")),
+    "gpu": Failure.of("task_crashed", _room.reason_for("gpu")),
 }
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from fl.aggregation import missing_state
 from fl.aggregation.site_state import state_ref_for
+from fl.causes import Cause
 from fl.errors import RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal, load_state
@@ -254,7 +255,9 @@ def test_state_that_is_lost_before_the_intervals_stops_the_run_instead_of_omitti
 @pytest.mark.parametrize("is_outdated", [False, True])
 def test_a_late_report_of_missing_state_stops_the_run_unless_the_site_has_a_newer_version(tmp_path, is_outdated):
     sites, held = Federation(tmp_path, 4, round={"quorum": 3}), []
-    failure = Failure(code="task_failed", reason="its state of round 1 is missing or damaged")
+    failure = Failure(
+        code="task_failed", reason="its state of round 1 is missing or damaged", cause=Cause.STATE_MISSING
+    )
 
     def intercept(reply):
         if is_at(reply, "site-1", 2):

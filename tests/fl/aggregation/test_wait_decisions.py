@@ -12,6 +12,7 @@ import pytest
 
 from fl.aggregation import suspension
 from fl.aggregation.exchange import Exchange
+from fl.causes import Cause
 from fl.errors import TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import Clock, Journal
@@ -46,11 +47,22 @@ class World:
 
     def failure(self, state):
         if state == "closed" and self.now_s < OPENS_S:
-            return Failure(code="refused", reason="outside hours.work of this site's policy", until_s=START_S + OPENS_S)
+            return Failure(
+                code="refused",
+                reason="outside hours.work of this site's policy",
+                until_s=START_S + OPENS_S,
+                cause=Cause.TRAINING_WINDOW,
+            )
         if state == "pending" and self.now_s < APPROVES_S:
             reason = "waiting for the owner's approval of study 0123abcd"
-            return Failure(code="refused", reason=reason, until_s=START_S + self.now_s + 10)
-        return Failure(code="task_failed", reason="a disk is full or is not writable") if state == "full" else None
+            return Failure(
+                code="refused", reason=reason, until_s=START_S + self.now_s + 10, cause=Cause.APPROVAL, study="0123abcd"
+            )
+        return (
+            Failure(code="task_failed", reason="a disk is full or is not writable", cause=Cause.DISK_FULL)
+            if state == "full"
+            else None
+        )
 
     def ask(self, sites, request, model, payloads=None):
         self.queue += [Reply(site=site, request=request, failure=self.failure(self.states[site])) for site in sites]

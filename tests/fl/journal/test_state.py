@@ -6,11 +6,10 @@ import math
 
 import pytest
 
+from fl.causes import Cause
 from fl.journal import events
 from fl.journal.best_round import BestRound, best_round
-from fl.journal.participation import LINGERED
 from fl.journal.state import Record, RunState
-from fl.protocol.approval import DECIDED
 
 EMPTY = {"int": 0, "float": 0.0, "str": "", "bool": False, "tuple": (), "dict": {}}
 
@@ -35,14 +34,14 @@ def replay(*later, rounds=1, is_app=False):
     return RunState.of(Record(seq, at(seq), 0.0, each) for seq, each in enumerate([created, *later]))
 
 
-def a_round(number, cohort, survivors, *during, because="", **opened):
+def a_round(number, cohort, survivors, *during, cause=None, **opened):
     """The events of a round whose sites have one letter each."""
     opened = {"online": len(cohort), "wanted": len(cohort)} | opened
     missing = tuple(site for site in cohort if site not in survivors)
     return (
         event("round_opened", round=number, cohort=tuple(cohort), **opened),
         *during,
-        event("round_closed", round=number, survivors=tuple(survivors), missing=missing, because=because),
+        event("round_closed", round=number, survivors=tuple(survivors), missing=missing, cause=cause),
     )
 
 
@@ -98,7 +97,7 @@ def test_a_suspension_is_remembered_until_progress_or_a_decision():
     state = replay(first, second, STARTED, event("site_waits", reason="closed"))
     assert (state.suspended, state.last_suspension, state.start_timeout_s) == (None, second, 9.0)
     assert replay(first, event("round_committed")).last_suspension is None
-    assert replay(first, event("site_waits", reason=DECIDED)).last_suspension is None
+    assert replay(first, event("site_waits", cause=Cause.DECIDED)).last_suspension is None
     assert replay(first, FAILED).start_timeout_s == 0
 
 
@@ -106,7 +105,7 @@ def test_a_wait_ends_with_a_reply_or_a_decision():
     wait = event("site_waits", reason="closed")
     assert (replay(wait).waits, replay(wait).never_trained) == ({"a": wait}, {"a": "closed"})
     assert replay(wait, LANDED).waits == {}
-    assert replay(wait, event("site_waits", reason=DECIDED)).never_trained == {}
+    assert replay(wait, event("site_waits", cause=Cause.DECIDED)).never_trained == {}
 
 
 def test_sums_replace_later_steps_and_only_a_failed_query_starts_again():
@@ -201,7 +200,7 @@ ABSENCES = {
     "silent, then offline": ([*a_round(2, "ab", "b"), *a_round(3, "b", "b")], "site_lost"),
     "not sampled": (a_round(2, "b", "b", online=2), None),
     "over-selected": (a_round(2, "ab", "b", wanted=1), None),
-    "closed early": (a_round(2, "ab", "b", because=LINGERED), None),
+    "closed early": (a_round(2, "ab", "b", cause=Cause.LINGERED), None),
     "outside its window": (a_round(2, "ab", "b", event("site_waits", until_s=4)), None),
     "its window had opened": (a_round(2, "ab", "b", event("site_waits", until_s=3)), "silent"),
     "contributed again": ([*a_round(2, "ab", "b"), *a_round(3, "ab", "ab")], None),

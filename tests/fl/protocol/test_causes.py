@@ -1,52 +1,28 @@
-"""Causes survive rewording, and are derived from the texts of stored journals."""
+"""Errors state their causes, and tagged texts survive rewording."""
 
 import errno
 import os
-import re
 
 import pytest
 
 from fl import disclosure
+from fl.causes import Cause
 from fl.data import data_warnings
 from fl.data.tables import _yes_no
 from fl.errors import StorageError
-from fl.flower.wire import messages
 from fl.link import waits
-from fl.protocol._causes import Cause, has_cause, split_retry_time, study_of, with_cause, with_retry_time
-from fl.protocol.approval import is_pending, pending_study
+from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.report.advice import advice
 from fl.report.condition import remedy
 from fl.report.summary import RunSummary
 from fl.system._file_errors import lacks_space, writing
 from fl.worker.state_store import ANSWER, DirectoryStore, run_key
 from server.actions import pipelines, recovery
-from tests.fl.flower.test_refusals import failure_of
 
 RELEASED = """
-approval: waiting for the owner's approval of study 0a1b, whose approval has expired
-decided: the owner has decided on the study
 training_window: refused by the policy of site oslo: outside hours.work of this site's policy; the next starts Mon 22:00
-training_window: its training window does not cover the 60 min of a round
-disk_full: a disk is full or is not writable
-disk_full: the message cannot be written to the site's disk
-disk_full: cannot write the app's files to the site's disk: No space left on device
-disk_full: the site cannot write the reply or its egress log entry; see the site's log
-disk_full: the round needs 2 GiB of disk, and 1 GiB are free
-ranges: the site's policy has secagg.max_clip = 8.0, the centre proposes 16.0
-restarted: the site's runner was restarted while it was handling this message
-restarted: the site was restarted while it was processing this message
-offline: was offline
 offline: is not online
-deadline: the deadline of 120 s had passed
-lingered: the quorum had answered
-all_settled: every site replied
-budget_spent: the privacy budget is spent
-unavailable: round 30: 0 of 2 needed sites answered in 3 attempts
-unavailable: round 1: 1 site online, 2 needed, after 300 s
-unavailable: crashed 6 times in round 2, last cause: its ServerApp exited unexpectedly
-needs_upgrade: round 1: 1 site online, 2 needed, after 300 s; lyon needs an upgrade
-unwritable: cannot write for 300 s: the centre's disk is full
-not_finite: the model has non-finite values
+unwritable: cannot write /state/events.jsonl: No space left on device
 awaits_limits: the owner's limits: outside hours.work
 awaits_upload: 12 KiB of replies to reach the centre
 awaits_space: disk space: the disk of the state directory is full
@@ -77,32 +53,15 @@ merged_classes: such a class is counted as the largest one, so balanced class we
 def test_a_released_text_has_its_cause_and_is_sent_unchanged():
     for line in RELEASED.strip().splitlines():
         name, text = line.split(": ", 1)
-        assert has_cause(text, Cause(name)), line
-        assert with_cause(text, Cause(name)) == text
+        assert has_tag(text, Tag(name)), line
+        assert with_tag(text, Tag(name)) == text
 
 
 def test_a_reworded_text_has_exactly_its_cause():
-    assert not has_cause("new words", *Cause)
-    for cause in Cause:
-        quoted = f"site oslo: {with_cause('new words', cause)}; see its log"
-        assert [other for other in Cause if has_cause(quoted, other)] == [cause]
-
-
-def test_a_long_reworded_refusal_reaches_the_run_with_its_cause_and_time(tmp_path):
-    reason = with_cause("nobody has looked at study 0a1b: " + "x" * 1000, Cause.APPROVAL)
-    sent = with_retry_time(reason, 86_400.0)
-    assert re.search(r" \[again from 1970-01-02T00:00:00Z\]$", sent)
-    assert split_retry_time(sent) == (reason, 86_400.0)
-    failure = failure_of(tmp_path, messages.REFUSED, sent)
-    assert (len(failure.reason), failure.until_s) == (256, 86_400.0)
-    assert is_pending(failure.reason)
-    assert pending_study(failure.reason) == "0a1b"
-
-
-def test_only_the_owners_refusals_name_a_study():
-    assert study_of("the owner rejected study 0a1b: too broad") == "0a1b"
-    assert study_of("the file of study 0a1b is damaged") == ""
-    assert pending_study("the owner rejected study 0a1b") == ""
+    assert not has_tag("new words", *Tag)
+    for cause in Tag:
+        quoted = f"site oslo: {with_tag('new words', cause)}; see its log"
+        assert [other for other in Tag if has_tag(quoted, other)] == [cause]
 
 
 @pytest.mark.parametrize("name", ["ENOSPC", "EDQUOT", "EISDIR", "EACCES", "EROFS", "EIO"])
@@ -112,8 +71,9 @@ def test_only_a_lack_of_space_is_a_full_disk(tmp_path, name):
         raise OSError(number, os.strerror(number))
     is_full = name in ("ENOSPC", "EDQUOT")
     assert lacks_space(caught.value) == is_full
-    assert has_cause(disclosure.public(caught.value), Cause.DISK_FULL) == is_full
-    assert has_cause(caught.value.message, Cause.UNWRITABLE)
+    assert disclosure.public_cause(caught.value) == (Cause.DISK_FULL if is_full else None)
+    assert has_tag(caught.value.message, Tag.UNWRITABLE)
+    assert caught.value.cause is Cause.UNWRITABLE
 
 
 def test_a_directory_in_place_of_a_state_file_is_no_reason_to_wait(tmp_path):
@@ -122,12 +82,12 @@ def test_a_directory_in_place_of_a_state_file_is_no_reason_to_wait(tmp_path):
     with pytest.raises(StorageError) as caught:
         DirectoryStore(tmp_path).read(key)
     assert isinstance(caught.value.__cause__, IsADirectoryError)
-    assert not has_cause(disclosure.public(caught.value), *Cause)
+    assert disclosure.public_cause(caught.value) is None
 
 
 def test_the_texts_of_layers_that_cannot_import_the_causes_still_have_theirs():
-    assert has_cause(_yes_no.UNDECIDED, Cause.UNDECIDED_VALUE)
-    assert has_cause(data_warnings._NO_ACCURACY, Cause.NO_ACCURACY)
+    assert has_tag(_yes_no.UNDECIDED, Tag.UNDECIDED_VALUE)
+    assert has_tag(data_warnings._NO_ACCURACY, Tag.NO_ACCURACY)
 
 
 def test_the_texts_by_which_stored_rows_are_selected_are_the_released_ones():
@@ -138,7 +98,7 @@ def test_the_texts_by_which_stored_rows_are_selected_are_the_released_ones():
 
 @pytest.mark.parametrize("rounds_done", [0, 3])
 def test_the_advice_for_an_overdue_site_names_the_limit(rounds_done):
-    fix = remedy("", rounds_done, RunSummary(failure_codes=("overdue",)), is_app=False)
+    fix = remedy(None, rounds_done, RunSummary(failure_codes=("overdue",)), is_app=False)
     assert fix.resumes == bool(rounds_done)
     assert "round.deadline_max_s" in fix.first_step
     assert "round.deadline_max_s" in advice("overdue")

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from fl.causes import Cause
 from fl.errors import ConfigError, JournalError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -328,7 +329,12 @@ def test_survivors_of_secure_aggregation_count_as_answered(tmp_path: Path) -> No
         )
         writer.append(
             events.RoundClosed(
-                round=1, attempt=1, because="the deadline of 9 s had passed", survivors=cohort[:2], missing=cohort[2:]
+                round=1,
+                attempt=1,
+                because="the deadline of 9 s had passed",
+                cause=Cause.DEADLINE,
+                survivors=cohort[:2],
+                missing=cohort[2:],
             )
         )
         facts = gather(tmp_path / "run")

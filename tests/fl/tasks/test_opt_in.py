@@ -10,8 +10,8 @@ from torch.nn import functional
 
 import fl
 from fl.errors import FLError, TaskError
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Initialise, Train
+from fl.protocol.tags import Tag, has_tag
 from fl.tasks import Site, TrainingConfig
 from fl.tasks._user_code import _outline
 from fl.tasks.trainer.loop import initial_arrays
@@ -120,7 +120,7 @@ def test_minimum_counts_and_the_egress_log_use_the_examples(tmp_path):
 def test_an_invalid_weight_is_refused(tmp_path, weight):
     reason = ask(tmp_path, inline(site_weight=lambda data: weight)).failure.reason
     assert "whole number" in reason
-    assert has_cause(reason, Cause.FAULT)
+    assert has_tag(reason, Tag.FAULT)
 
 
 def test_equal_time_refuses_a_stated_weight_before_the_run(tmp_path):

@@ -12,10 +12,10 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.flower import files
 from fl.journal.checkpoint import model_path
 from fl.journal.spool import UnusableError, spool
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.port import Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
+from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 from fl.updates import LocalUpdate, Quantise
 from fl.updates.half_precision import LARGEST, HalfArrays, narrow, widen
@@ -92,7 +92,7 @@ def test_a_repeated_request_gets_the_same_update_and_a_missing_error_fails_it_un
         with raises_error(TaskError, "state_missing"):
             sent(2)
     warning, update = sent(2, may_reset=True)
-    assert has_cause(warning, Cause.STATE_RESET)
+    assert has_tag(warning, Tag.STATE_RESET)
     assert update == first
 
 

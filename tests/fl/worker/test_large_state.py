@@ -17,10 +17,10 @@ from safetensors.numpy import load_file
 
 from edge.runner.task_state import TaskState
 from fl import disclosure
+from fl.causes import Cause
 from fl.config import to_dict
 from fl.errors import StorageError, TaskError
 from fl.policy.owner_policy import OPEN
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Train, _TrainBaseline
 from fl.protocol.site_state import StateRef
 from fl.tasks import Site, SiteState, Task, TrainingConfig, current_site
@@ -250,8 +250,9 @@ def test_a_baseline_keeps_its_state_on_disk_and_apart(store):
 
 def test_a_disk_that_the_run_would_fill_is_refused_before_the_training(store, tmp_path, caplog):
     size_bytes = shutil.disk_usage(tmp_path).free // 2
-    reason = train(store, 1, size_bytes).failure.reason
-    assert (TRAINED, has_cause(reason, Cause.DISK_FULL)) == ([], True)
+    failure = train(store, 1, size_bytes).failure
+    reason = failure.reason
+    assert (TRAINED, failure.cause) == ([], Cause.DISK_FULL)
     assert "storage.size" in reason
     assert not any(map(str.isdigit, reason.partition(" at ")[0]))
     assert "it needs" in caplog.text

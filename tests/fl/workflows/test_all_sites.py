@@ -7,6 +7,7 @@ import pytest
 
 from fl.aggregation import suspension
 from fl.aggregation.site_state import state_ref_for
+from fl.causes import Cause
 from fl.errors import TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -32,7 +33,7 @@ from tests.support.rounds.simulator import SimulatedTime
 DAY_S = 86_400.0
 LOST = Failure(code="site_lost", reason="the node is unavailable")
 STALE_MOUNT = Failure(code="task_failed", reason="OSError")
-FULL_DISK = Failure(code="task_failed", reason="a disk is full or is not writable")
+FULL_DISK = Failure(code="task_failed", reason="a disk is full or is not writable", cause=Cause.DISK_FULL)
 FAULTS = {"offline": (LOST, DAY_S), "error": (STALE_MOUNT, 90.0), "disk": (FULL_DISK, 250.0)}
 MASKED = {"secagg": {}}
 ORDINARY = {"baseline": None}
@@ -340,7 +341,9 @@ def test_sites_whose_training_windows_alternate_finish_their_baselines(tmp_path)
         day, passed_s = divmod(federation.time.clock.wall(), DAY_S)
         if is_a(_TrainBaseline | _CompareBaseline)(request) and (site == "site-2") == (day % 2 == 0):
             until_s = federation.time.clock.wall() - passed_s + DAY_S
-            return Failure(code="refused", reason="outside its training window", until_s=until_s)
+            return Failure(
+                code="refused", reason="outside its training window", until_s=until_s, cause=Cause.TRAINING_WINDOW
+            )
         return None
 
     federation.fail = outside_window

@@ -8,12 +8,12 @@ import signal
 import pytest
 
 from fl.aggregation import suspension
+from fl.causes import Cause
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RunError, TooFewSitesError
 from fl.journal import events, expected_sites, snapshot
 from fl.journal.event_log import Journal, load_state, read
 from fl.journal.spool import SUMS as SUMS_DIRECTORY
-from fl.protocol.approval import PENDING
 from fl.protocol.port import Failure
 from fl.workflows.analytics import RESULT
 from simulations.world.clock import START_TIME_S
@@ -96,7 +96,7 @@ def test_a_lost_site_is_waited_for(tmp_path, secure, at):
 def test_a_site_with_a_full_disk_is_waited_for(tmp_path, secure):
     study, full = (
         Study(tmp_path, secure=secure),
-        Failure(code="task_failed", reason="a disk is full or is not writable"),
+        Failure(code="task_failed", reason="a disk is full or is not writable", cause=Cause.DISK_FULL),
     )
     study.sites.failure = lambda site, request: (
         full if (site, number_of(request)) == ("site-2", 2) and study.sites.time.now_s < 200 else None
@@ -216,15 +216,17 @@ def test_a_listed_site_is_waited_for_before_the_first_sum(tmp_path):
 
 
 @BOTH
-@pytest.mark.parametrize("reason", ["outside the site's training window", PENDING])
+@pytest.mark.parametrize("cause", [Cause.TRAINING_WINDOW, Cause.APPROVAL])
 @pytest.mark.parametrize("at", [0, 2])
-def test_training_windows_and_approvals_are_waited_for_without_using_attempts(tmp_path, secure, reason, at):
+def test_training_windows_and_approvals_are_waited_for_without_using_attempts(tmp_path, secure, cause, at):
     study, has_begun = Study(tmp_path, secure=secure, round={"attempts": 1}), []
 
     def failure(site, request):
         has_begun.extend([True] * (number_of(request) == at))
         is_closed = site == "site-2" and has_begun and study.sites.time.now_s < 1000
-        return Failure(code="refused", reason=reason, until_s=START_TIME_S + 1000) if is_closed else None
+        return (
+            Failure(code="refused", reason="not now", cause=cause, until_s=START_TIME_S + 1000) if is_closed else None
+        )
 
     study.sites.failure = failure
     study.serve()

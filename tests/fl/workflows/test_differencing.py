@@ -11,6 +11,7 @@ import pytest
 from edge import admission
 from edge.approvals import _people, decisions, store
 from edge.runner import _cohort_holds
+from fl import disclosure
 from fl.aggregation import suspension
 from fl.aggregation.site_state import state_ref_for
 from fl.arrays import ArrayFile, vector_of
@@ -104,7 +105,7 @@ class Federation:
             try:
                 self.due.append(self._answer(site, request, arrays, (payloads or {}).get(site, b"")))
             except RefusedError as err:
-                failure = Failure(code="refused", reason=err.message, until_s=getattr(err, "until_s", None))
+                failure = Failure.of("refused", disclosure.reason_for(err, err.message))
                 self.due.append(Reply(site=site, request=request, failure=failure))
 
     def _answer(self, site, request, arrays, payload):

@@ -9,7 +9,7 @@ import fl
 from fl import disclosure
 from fl.data import data_warnings
 from fl.errors import FaultError, RunError
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.tags import Tag, has_tag
 
 
 class Faulty(fl.Task):
@@ -51,6 +51,6 @@ def test_the_centre_gets_only_the_kind_of_fault_and_its_key():
         data_warnings.refuse("row 7 holds 4711", public="a row is wrong", hint="set task.x")
 
     sent = disclosure.public(caught.value)
-    assert has_cause(sent, Cause.FAULT)
+    assert has_tag(sent, Tag.FAULT)
     assert "4711" not in sent
     assert "4711" in disclosure.private(caught.value)

@@ -3,6 +3,7 @@
 import pytest
 
 from fl.aggregation import suspension
+from fl.causes import Cause
 from fl.errors import StorageError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import _live, events
@@ -14,8 +15,14 @@ from fl.workflows._kinds import engine_for
 from tests.support.rounds.secure_simulator import secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
-UNWRITTEN = Failure(code="task_crashed", reason="the message cannot be written to the site's disk")
-TOO_LARGE = Failure(code="refused", reason="refused by the policy of site a: the round needs 2 GiB of disk, and 0 B …")
+UNWRITTEN = Failure(
+    code="task_crashed", reason="the message cannot be written to the site's disk", cause=Cause.DISK_FULL
+)
+TOO_LARGE = Failure(
+    code="refused",
+    reason="refused by the policy of site a: the round needs 2 GiB of disk, and 0 B …",
+    cause=Cause.DISK_FULL,
+)
 BOTH = pytest.mark.parametrize("secure", [False, True], ids=["plain", "secure"])
 
 

@@ -8,6 +8,7 @@ import time
 import pytest
 from sqlalchemy import select
 
+from fl.causes import Cause
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.journal.state import RunState
@@ -176,8 +177,14 @@ def test_a_site_that_was_silent_in_two_attempts_is_missing_once(store, tmp_path)
     for attempt in (1, 2):
         journal.append(events.RoundOpened(attempt=attempt, model_digest="d", **opened))
         if attempt == 1:
-            journal.append(events.RoundAbandoned(round=1, attempt=1, because="deadline", landed=0, quorum=2))
-    journal.append(events.RoundClosed(round=1, attempt=2, because="deadline", survivors=(), missing=SITES[:3]))
+            journal.append(
+                events.RoundAbandoned(round=1, attempt=1, because="deadline", cause=Cause.DEADLINE, landed=0, quorum=2)
+            )
+    journal.append(
+        events.RoundClosed(
+            round=1, attempt=2, because="deadline", cause=Cause.DEADLINE, survivors=(), missing=SITES[:3]
+        )
+    )
     journal.close()
     take_all(store, journal.directory)
     with store.read() as session:

@@ -6,6 +6,7 @@ import pytest
 from sqlalchemy import select, update
 
 from fl.aggregation.suspension import SuspendedError, Suspender, WindowWait
+from fl.causes import Cause
 from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -74,7 +75,13 @@ class Fleet(Play):
         self.set_site(name, report=SiteReport(hours=hours).to_json())
 
     def set_pending(self, name, is_pending, **report):
-        refusal = Failure(code="refused", reason=f"{PENDING} of study 0a1b", until_s=self.at_s + 10)
+        refusal = Failure(
+            code="refused",
+            reason=f"{PENDING} of study 0a1b",
+            until_s=self.at_s + 10,
+            cause=Cause.APPROVAL,
+            study="0a1b",
+        )
         self.sites[name].fail = lambda request: refusal if is_pending else None
         report = {"has_approvals": True, "pending_studies": ("0a1b",) * is_pending, **report}
         self.set_site(name, report=SiteReport(**report).to_json())
@@ -327,7 +334,7 @@ def test_a_run_that_gives_up_on_an_outdated_site_names_it_and_resumes_after_its_
     assert run.state == "failed"
     assert run.reason.endswith("; lyon needs an upgrade")
     awaited_approval = RunSummary(failure_codes=("refused",))
-    assert remedy(run.reason, 0, awaited_approval, is_app=False).first_step == "upgrade those sites"
+    assert remedy(Cause(run.cause), 0, awaited_approval, is_app=False).first_step == "upgrade those sites"
 
     with fleet.store.write() as session:
         site_revisions.state(session.scalars(select(Site).where(Site.id == "lyon")).one(), REVISION, "0.5.0")

@@ -119,3 +119,17 @@ def test_an_alias_that_moved_between_projects_still_resolves_to_its_last_model(p
         assert find_alias(session, "production", visible=("sepsis",)) is None
         assert [entry.model for entry in alias_history(session, "production")] == [13, 12, 11]
     store.close()
+
+
+def test_stored_texts_get_their_causes(places):
+    load("0018", place := places("released"))
+    engine = place.engine()
+    with engine.begin() as connection:
+        connection.execute(sa.text("UPDATE runs SET state = 'failed', reason = 'too few sites replied'"))
+        connection.execute(sa.text("UPDATE rounds SET because = 'the quorum had answered'"))
+        connection.execute(sa.text("UPDATE replies SET reason = 'the owner has paused this site'"))
+    engine.dispose()
+    store = Store(place)
+    after = contents(store.engine)
+    store.close()
+    assert [after[table][0]["cause"] for table in ("runs", "rounds", "replies")] == ["unavailable", "lingered", "owner"]

@@ -268,20 +268,21 @@ def centre(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("code", "reason", "hint"),
+    ("code", "reason", "cause", "hint"),
     [
         (
             "refused",
             "oslo: apps.allow does not list it",
+            "",
             "ask the sites' owners to allow the run, then: fl run resume r",
         ),
-        ("task_failed", f"oslo: {NO_COLUMN}", "fix the run file, the task or the sites' data, then: fl run start"),
-        ("", "round 1: 1 site online, 2 needed", "fl run resume r"),
-        ("", "task.centre has no column age", "fl run log r"),
+        ("task_failed", f"oslo: {NO_COLUMN}", "", "fix the run file, the task or the sites' data, then: fl run start"),
+        ("", "round 1: 1 site online, 2 needed", "unavailable", "fl run resume r"),
+        ("", "task.centre has no column age", "", "fl run log r"),
     ],
 )
 def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that_helps(
-    centre, monkeypatch, code, reason, hint
+    centre, monkeypatch, code, reason, cause, hint
 ):
     with new_journal(centre.control_plane, "r") as journal:
         if code:
@@ -292,7 +293,7 @@ def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that
     def fail(**_):
         with centre.control_plane.store.write() as session:
             run = session.get_one(Run, 1)
-            run.state, run.reason = "failed", reason
+            run.state, run.reason, run.cause = "failed", reason, cause
         yield None
 
     monkeypatch.setattr(centre, "events", fail)

@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy import update
 
 from edge.egress._pause import REASON as PAUSED
+from fl.causes import Cause
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.link.report import RUN_OVER, Refused, SiteReport
@@ -209,7 +210,11 @@ def test_a_paused_site_is_a_wait_for_its_owner_without_an_end(store, journal):
     opened = {"seed": 1, "online": 3, "cohort": SITES, "wanted": 3, "quorum": 3, "model_digest": "d"}
     journal.append(events.RoundOpened(**one, **opened, deadline_s=600.0))
     for site in SITES:
-        journal.append(events.SiteWaits(**one, phase="train", site=site, reason=PAUSED, until_s=time.time() + 60))
+        journal.append(
+            events.SiteWaits(
+                **one, phase="train", site=site, reason=PAUSED, cause=Cause.OWNER, until_s=time.time() + 60
+            )
+        )
     journal.append(events.RoundAbandoned(**one, because="hours", landed=0, quorum=3))
     take_all(store, journal.directory)
     (run,) = now(store).runs

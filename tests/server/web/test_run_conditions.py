@@ -8,9 +8,9 @@ import time
 import pytest
 from sqlalchemy import update
 
+from fl.causes import Cause
 from fl.journal.event_log import load_state
 from fl.protocol._activity import State
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.port import Failure
 from fl.report.advice import concerns
 from fl.report.facts.gather import gather
@@ -193,13 +193,13 @@ def test_finishing_without_a_site_also_resumes_a_paused_run(centre):
 def test_the_page_offers_an_empty_state_only_when_a_site_lacks_its_state(centre):
     name = centre.submit_tables(run={"rounds": 2, "site_state": True})
     centre.tick()
-    centre.app(name).end("failed", "round 1: 0 sites online")
+    centre.app(name).end("failed", "round 1: 0 sites online", Cause.UNAVAILABLE)
     centre.tick(2)
     assert centre.choices(name) == []
     plain = open_form(centre.browser, f"/runs/{name}", f"/runs/{name}/resume")
     centre.actions.runs.resume(ADA, name)
     centre.tick()
-    centre.app(name).end("failed", with_cause("oslo lacks it", Cause.STATE_MISSING))
+    centre.app(name).end("failed", "oslo lacks it", Cause.STATE_MISSING)
     centre.tick(2)
     assert list(differences(plain.send(centre.browser).text)) == ["Since"]
     (form,) = [form for form in forms_of(centre.page(name)) if "choice" in form.fields]

@@ -14,7 +14,7 @@ from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, run_pb2
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
-from fl.link.envelope import DIRECT_PROTOCOL
+from fl.link.envelope import DIRECT_PROTOCOL, reason_in
 from fl.protocol.handshake import REVISION
 
 NODE_ID = 4711
@@ -112,6 +112,11 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         """Wait for a reply, and return its error."""
         await until(lambda: self.answers)
         return message_pb2.Message.FromString(self.answers[-1].head).error
+
+    async def reason(self):
+        """Wait for a reply, and return its error's text with the facts in the envelope."""
+        error = await self.error()
+        return reason_in(self.answers[-1], error.reason)
 
     # ---- the protocol ----
 

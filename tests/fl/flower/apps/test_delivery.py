@@ -6,6 +6,7 @@ import httpx
 import pytest
 from flwr.app import ConfigRecord, Error, Message, RecordDict
 
+from fl.causes import Cause, Reason
 from fl.errors import ProcessError
 from fl.flower.apps import delivery
 from fl.flower.apps.delivery import Delivery
@@ -13,11 +14,10 @@ from fl.flower.apps.resume.replay import Replay
 from fl.flower.direct import nodes
 from fl.flower.wire import messages as wire
 from fl.journal.app_run import AppRun
-from fl.protocol._causes import Cause, with_cause
 from tests.support.answering_gateway import Peers
 from tests.support.recorded_apps import model
 
-RESTARTED = with_cause("the site restarted while it was training", Cause.RESTARTED)
+RESTARTED = Reason("the site restarted while it was training", Cause.RESTARTED)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_a_message_for_an_offline_node_is_sent_only_once_its_site_is_known(flowe
     assert [sent.metadata.dst_node_id for sent in flower.received] == [1]
 
 
-@pytest.mark.parametrize("error", [Error(wire.REPLY_UNAVAILABLE, "lost"), Error(wire.CRASHED, RESTARTED)])
+@pytest.mark.parametrize("error", [Error(wire.REPLY_UNAVAILABLE, "lost"), wire.make_error(wire.CRASHED, RESTARTED)])
 def test_a_lost_message_is_resent_as_it_was(flower, error):
     flower.errors, grid, sent = [error], Delivery(flower.grid), message(7)
     ids = grid.push_messages([sent])
