@@ -33,7 +33,7 @@ from edge.enrolment import identity
 from edge.home import Home
 from edge.spool import datagrams
 from fl.flower.files import ServerBlobStore
-from fl.flower.wire.messages import with_file, with_sizes
+from fl.flower.wire.messages import with_file
 from fl.link.files import PIECE_BYTES, PartialFile
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.reloading import PolicyFile
@@ -144,7 +144,7 @@ class _Server:
     def deliver(self, message_id: str, digest: str) -> None:
         """Give every connected site a message that names the model, and that it may answer with an upload."""
         for node in self._gateway.nodes:
-            queue_message(node, f"{message_id}-{node.site}", RUN, with_file(with_sizes("1", 0, 0), digest))
+            queue_message(node, f"{message_id}-{node.site}", RUN, with_file("1", digest))
 
     def recycle_uploads(self) -> None:
         """Do with the previous upload what the ServerApp does after a round."""

@@ -86,17 +86,17 @@ class Files:
 
     # ---- downloads ----
 
-    def admit(self, head: bytes, object_file_bytes: int, object_digest: str) -> None:
+    def admit(self, envelope: link.Envelope) -> None:
         """Check a new message's attachment and object file; see ``check_capacity``."""
-        digest = messages.attachment_digest(head)
-        if digest or object_digest:
-            offset_s = self._centre.channel.clock_offset_s
-            self.check_capacity(
-                digest or object_digest,
-                *(messages.attachment_sizes(head) if digest else (object_file_bytes, 0)),
-                other={object_digest: object_file_bytes} if digest and object_digest else {},
-                due_s=deadlines.due_s(head, received_s=self._centre.limits.clock() + offset_s) - offset_s,
-            )
+        objects = envelope.object_file
+        transfer = envelope.transfer
+        offset_s = self._centre.channel.clock_offset_s
+        due_s = deadlines.due_s(envelope.head, transfer, received_s=self._centre.limits.clock() + offset_s) - offset_s
+        if digest := messages.attachment_digest(envelope.head):
+            other = {objects.digest: objects.size_bytes} if objects.digest else {}
+            self.check_capacity(digest, transfer.down_bytes, transfer.up_bytes, other=other, due_s=due_s)
+        elif objects.digest:
+            self.check_capacity(objects.digest, objects.size_bytes, 0, due_s=due_s)
 
     def may_prefetch(self, digest: str, size_bytes: int) -> bool:
         """Return whether a later message's model may be downloaded now: it and its update must fit on the disk.

@@ -37,8 +37,8 @@ class PolicyCheck:
         self._centre, self._files, self._status = centre, files, status
         self._runs: dict[int, Response] = {}
 
-    async def check(self, pending: fleet.PendingMessage, object_file: link.FileRef) -> None:
-        """Check a message and its object file.
+    async def check(self, envelope: link.Envelope) -> None:
+        """Check a message and its files.
 
         Raises:
             RefusedError: If the owner's policy or the free disk space does not allow it.
@@ -46,7 +46,7 @@ class PolicyCheck:
         _pause.check(self._status.home)
         limits = self._centre.limits
         limits.check_new_work()
-        self._files.admit(pending.head, object_file.size_bytes, object_file.digest)
+        self._files.admit(envelope)
 
     async def refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> Reason:
         """Record a refusal in the status and the egress log, and return the reason for the error reply.

@@ -31,8 +31,7 @@ from fl.flower.direct.grid import DirectGrid
 from fl.flower.direct.replies import Reply as GridReply
 from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_update
 from fl.flower.wire import deadlines
-from fl.flower.wire._base import with_base
-from fl.flower.wire.messages import FAILURES, file_named, reason_of, with_file, with_sizes
+from fl.flower.wire.messages import FAILURES, file_named, reason_of, with_file
 from fl.flower.wire.objects import ReplyLostError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
@@ -206,21 +205,21 @@ class GridSites:
         self._unreachable += [(site, request) for site in sites if site not in self._nodes]
         if not reachable:
             return
-        messages = dict(zip(reachable, self._messages(reachable, sent, model), strict=True))
-        if prefetch is None:
-            self._push(messages, sent, None)
-            return
-        with ArrayFile(prefetch) as announced:
-            digest = self._publish(announced)
-        self._push(messages, sent, link.FileRef(digest=digest, size_bytes=prefetch.stat().st_size))
-
-    def _push(self, messages: Mapping[str, Message], sent: _SentRequest, prefetch: link.FileRef | None) -> None:
-        ids = self.grid.push_messages(messages.values(), prefetch=prefetch, resend=self._message_to_resend)
-        for (site, message), message_id in zip(messages.items(), ids, strict=True):
+        messages = self._messages(reachable, sent, model)
+        transfer = self._transfer(request, model, reachable[0])
+        announced = self._announce(prefetch) if prefetch else None
+        ids = self.grid.push_messages(messages, prefetch=announced, resend=self._message_to_resend, transfer=transfer)
+        for site, message, message_id in zip(reachable, messages, ids, strict=True):
             if message_id:
                 self._outstanding[message_id] = _Outstanding(site, sent, file_named(message.metadata.group_id))
             else:
                 self._unreachable.append((site, sent.request))
+
+    def _announce(self, model: Path) -> link.FileRef:
+        """Publish a model that a later request will name."""
+        with ArrayFile(model) as file:
+            digest = self._publish(file)
+        return link.FileRef(digest=digest, size_bytes=model.stat().st_size)
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
         """Yield the replies that are ready, one at a time, waiting up to ``timeout_s`` for the first."""
@@ -301,14 +300,13 @@ class GridSites:
         """Build each site's message. Sites with the same content share its records, which are then hashed once."""
         request = sent.request
         deadline = self._deadline_of(sent.request)
-        group_id, digest = str(request.round), ""
+        digest = ""
         if self._base:
             self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
-            group_id = with_base(group_id, self._base.description.digest)
         if model is not None:
             digest = self._publish(model)
-            group_id = self._describe_model(group_id, request, model, sites, deadline)
-        group_id = with_file(group_id, digest)
+            self._check_capacity(request, model, sites)
+        group_id = with_file(str(request.round), digest)
         ttl = deadlines.ttl_for(deadline.seconds + deadline.longest_s if deadline else 0.0)
         contents: dict[tuple[str, bytes, Rounding | None, StateRef | None], RecordDict] = {}
         messages = []
@@ -338,16 +336,21 @@ class GridSites:
             )
         return messages
 
-    def _describe_model(
-        self, group_id: str, request: Request, model: ArrayFile, sites: Sequence[str], deadline: Deadline | None
-    ) -> str:
-        """Check that the centre can store the updates, and return a group ID with the sizes and the deadline."""
-        down_bytes, up_bytes = self._sizes(request, model, sites[0])
+    def _transfer(self, request: Request, model: ArrayFile | None, site: str) -> link.Transfer:
+        """Describe a request's files, so that a site can refuse a transfer that does not fit or would end too late."""
+        transfer = link.Transfer(base=self._base.description.digest if self._base else "")
+        if model is None:
+            return transfer
+        transfer.down_bytes, transfer.up_bytes = self._sizes(request, model, site)
+        deadline = self._deadline_of(request)
         if deadline and deadline.is_final:
-            group_id = deadlines.with_deadline(group_id, deadline.seconds)
-            if deadline.longest_s:
-                group_id += " flexible"
-        group_id = with_sizes(group_id, down_bytes, up_bytes)
+            transfer.deadline_s = math.ceil(deadline.seconds)
+            transfer.is_flexible = bool(deadline.longest_s)
+        return transfer
+
+    def _check_capacity(self, request: Request, model: ArrayFile, sites: Sequence[str]) -> None:
+        """Check that the centre can store the updates."""
+        _, up_bytes = self._sizes(request, model, sites[0])
         if up_bytes:
             capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
             directory = self.grid.directory.parent
@@ -355,7 +358,6 @@ class GridSites:
             asked = {message.site for message in self._outstanding.values() if message.request == request}
             num_updates = len(asked.union(sites))
             self._await_space(partial(capacity.check_disk, request.round, model, num_updates, directory, spare_bytes))
-        return group_id
 
     def _publish(self, model: ArrayFile) -> str:
         """Offer a model for download, and return the digest by which the sites verify it."""

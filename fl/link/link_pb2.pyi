@@ -484,6 +484,7 @@ class Envelope(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     IS_QUERY_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """Flower's Message without its content, with its id"""
     stage: _builtins.str
@@ -510,6 +511,10 @@ class Envelope(_message.Message):
     def error(self) -> Global___ErrorDetails:
         """for an error reply"""
 
+    @_builtins.property
+    def transfer(self) -> Global___Transfer:
+        """for a run file's request"""
+
     def __init__(
         self,
         *,
@@ -521,14 +526,55 @@ class Envelope(_message.Message):
         stage: _builtins.str = ...,
         is_query: _builtins.bool = ...,
         error: Global___ErrorDetails | None = ...,
+        transfer: Global___Transfer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "object_file", b"object_file", "prefetch", b"prefetch"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "object_file", b"object_file", "prefetch", b"prefetch", "transfer", b"transfer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Envelope: _TypeAlias = Envelope  # noqa: Y015
+
+@_typing.final
+class Transfer(_message.Message):
+    """What a site's link and the gateway must know about a request's files before they are transferred."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DOWN_BYTES_FIELD_NUMBER: _builtins.int
+    UP_BYTES_FIELD_NUMBER: _builtins.int
+    DEADLINE_S_FIELD_NUMBER: _builtins.int
+    IS_FLEXIBLE_FIELD_NUMBER: _builtins.int
+    BASE_FIELD_NUMBER: _builtins.int
+    down_bytes: _builtins.int
+    """the size of the attachment"""
+    up_bytes: _builtins.int
+    """the expected size of the reply's attachment"""
+    deadline_s: _builtins.float
+    """the seconds within which the reply is due, if a later one is useless"""
+    is_flexible: _builtins.bool
+    """whether time in the site's queue does not count towards that deadline"""
+    base: _builtins.str
+    """SHA-256 of the run's sent base, which the site may then download"""
+    def __init__(
+        self,
+        *,
+        down_bytes: _builtins.int = ...,
+        up_bytes: _builtins.int = ...,
+        deadline_s: _builtins.float | None = ...,
+        is_flexible: _builtins.bool = ...,
+        base: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "deadline_s", b"deadline_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "base", b"base", "deadline_s", b"deadline_s", "down_bytes", b"down_bytes", "is_flexible", b"is_flexible", "up_bytes", b"up_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__deadline_s: _TypeAlias = _typing.Literal["deadline_s"]  # noqa: Y015
+    _WhichOneofArgType__deadline_s: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deadline_s) -> _WhichOneofReturnType__deadline_s | None: ...
+
+Global___Transfer: _TypeAlias = Transfer  # noqa: Y015
 
 @_typing.final
 class ErrorDetails(_message.Message):

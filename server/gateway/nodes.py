@@ -15,7 +15,6 @@ from collections.abc import Iterator
 
 from fl.errors import RefusedError
 from fl.flower.wire import node_auth
-from fl.flower.wire._base import base_digest
 from fl.link import link_pb2 as link
 from fl.protocol import handshake
 from fl.protocol.tags import Tag, with_tag
@@ -160,7 +159,7 @@ class Node:
             if prefetch == digest:
                 return run_id
         message = self.unanswered(message_id)
-        if not digest or digest not in (*message.downloads, base_digest(message.envelope.head)):
+        if not digest or digest not in (*message.downloads, message.envelope.transfer.base):
             raise RefusedError(f"file {digest[:16]} belongs to no message of site {self.site}")
         return message.run_id
 

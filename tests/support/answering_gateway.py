@@ -31,7 +31,7 @@ class Peers:
         self.run, self.online, self.answer = SimpleNamespace(run_id=RUN), online, answer
         self.directory, self.path = directory / "files" / str(RUN), directory / "gateway.sock"
         self.directory.mkdir(parents=True)
-        self.received, self.prefetched = [], []
+        self.received, self.prefetched, self.transfers = [], [], []
         self._stack = contextlib.ExitStack()
 
     def __enter__(self):
@@ -80,6 +80,7 @@ class Peers:
         if digest := envelope.prefetch.digest:
             self.prefetched.append((digest, (self.directory / digest).stat().st_size == envelope.prefetch.size_bytes))
         self.received.append(message)
+        self.transfers.append(envelope.transfer)
         reply = self.answer(message)
         messages.set_id(reply, reply.object_id)
         packed = ObjectFiles().pack(reply, self.directory, {})[0]

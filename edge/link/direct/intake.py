@@ -34,7 +34,6 @@ from edge.spool.inbox import Inbox
 from fl.causes import Cause, Reason
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
-from fl.flower.wire._base import base_digest
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
@@ -214,7 +213,7 @@ class Intake:
             if is_in_inbox:
                 self._protect_files(envelope)
                 with contextlib.suppress(RefusedError):  # already accepted; this restores the transfer's estimate
-                    self._files.admit(pending.head, envelope.object_file.size_bytes, envelope.object_file.digest)
+                    self._files.admit(envelope)
                 self._start_downloads(pending, envelope)
             else:
                 refusal = await self._admit(pending, envelope)
@@ -258,7 +257,7 @@ class Intake:
         if envelope.object_file.digest and not DIGEST.fullmatch(envelope.object_file.digest):
             raise _FailedError("the name of the message's object file is not a SHA-256 digest")
         self._protect_files(envelope)
-        await self._policy.check(pending, envelope.object_file)
+        await self._policy.check(envelope)
         self._start_downloads(pending, envelope)  # before the round trips, so that they overlap
         app_digest = await self._store_run(pending)
         if not self._inbox.has_app(app_digest):
@@ -297,8 +296,9 @@ class Intake:
 
     def _protect_files(self, envelope: link.Envelope) -> None:
         digests = [*_required_digests(envelope), envelope.prefetch.digest]
-        base = base_digest(envelope.head)
-        if base and not (self._status.home._bases / base).is_dir():  # its download can outlast a message
+        base = envelope.transfer.base
+        # A base is protected until it is unpacked, because its download can outlast a message.
+        if DIGEST.fullmatch(base) and not (self._status.home._bases / base).is_dir():
             digests.append(base)
         self._files.protect(filter(None, digests))
 

@@ -63,6 +63,7 @@ class _Sent:
     metadata: Metadata
     resend: Resend | None
     sends: int
+    transfer: link.Transfer | None
     envelope: link.Envelope | None = None
     """Set while the message is unanswered."""
     file: SharedFile | None = None
@@ -148,7 +149,12 @@ class DirectGrid(Grid):
         return self._nodes.max_file_bytes
 
     def push_messages(
-        self, messages: Iterable[Message], *, prefetch: link.FileRef | None = None, resend: Resend | None = None
+        self,
+        messages: Iterable[Message],
+        *,
+        prefetch: link.FileRef | None = None,
+        resend: Resend | None = None,
+        transfer: link.Transfer | None = None,
     ) -> list[str]:
         """See ``Grid``. The id of a message that was refused is empty.
 
@@ -156,12 +162,13 @@ class DirectGrid(Grid):
             messages: The messages.
             prefetch: A file in ``directory`` that a later message will name, and that sites may download now.
             resend: Called when one of the messages or its reply is lost. Without it, the app gets Flower's error.
+            transfer: What the sites must know about the messages' files. A resent message keeps it.
 
         Raises:
             StorageError: If an object file cannot be written.
         """
         with self._calls:
-            return self._push(list(messages), prefetch, resend)
+            return self._push(list(messages), prefetch, resend, transfer)
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """See ``Grid``. As in Flower, an unknown id, or one whose reply was already pulled, gets an error reply."""
@@ -246,7 +253,7 @@ class DirectGrid(Grid):
             node = self._nodes.online().get(sent.metadata.dst_node_id)
             name = getattr(node, "name", "") or f"node-{sent.metadata.dst_node_id}"
             log.warning("resending the request to %s, because it or its reply was lost", name)
-            return bool(self._push([message], None, sent.resend, sent)[0])
+            return bool(self._push([message], None, sent.resend, sent.transfer, sent)[0])
 
     def cancel(self, message_ids: Iterable[str]) -> None:
         """Forget messages whose replies are not needed. Their sites stop working on them."""
@@ -295,6 +302,7 @@ class DirectGrid(Grid):
         messages: Sequence[Message],
         prefetch: link.FileRef | None,
         resend: Resend | None,
+        transfer: link.Transfer | None,
         previous: _Sent | None = None,
     ) -> list[str]:
         self._delete_unused_files()
@@ -309,7 +317,8 @@ class DirectGrid(Grid):
                 ids.append(message_id)
                 if message_id not in self._pending:
                     key, sends = (previous.key, previous.sends + 1) if previous else (message_id, 1)
-                    self._submit(message, _Sent(key, copy.copy(message.metadata), resend, sends), prefetch, sizes)
+                    sent = _Sent(key, copy.copy(message.metadata), resend, sends, transfer)
+                    self._submit(message, sent, prefetch, sizes)
         return ids
 
     def _is_valid(self, message: Message) -> bool:
@@ -328,6 +337,8 @@ class DirectGrid(Grid):
         envelope, sent.file = self._files.pack(message, self.directory, sizes)
         if prefetch is not None:
             envelope.prefetch.CopyFrom(prefetch)
+        if sent.transfer is not None:
+            envelope.transfer.CopyFrom(sent.transfer)
         envelope.stage, envelope.is_query = stage_of(message)
         sent.envelope = envelope
         with self._changed:

@@ -59,8 +59,6 @@ _FILE = re.compile(r"(?s)(.*?)(?: blake3:([0-9a-f]{64}))? file ([0-9a-f]{64})")
 The last word is the digest. It is a BLAKE3 if the word before repeats it. Sites store replies with this text.
 """
 
-_SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
-
 
 def identify(run_id: int, task_id: int, node_id: int) -> None:
     """Set the identity with which ``Message(…)`` creates messages in this process."""
@@ -145,17 +143,6 @@ def with_file(group: str, digest: str) -> str:
     if digest.startswith("blake3:"):
         return f"{group} {digest} file {digest.removeprefix('blake3:')}"
     return f"{group} file {digest}" if digest else group
-
-
-def with_sizes(group: str, down_bytes: int, up_bytes: int) -> str:
-    """Add the sizes of the message's and the reply's attachments to a ``group_id``. Call before ``with_file``."""
-    return f"{group} bytes {down_bytes} {up_bytes}"
-
-
-def attachment_sizes(head: bytes) -> tuple[int, int]:
-    """Return the attachment sizes of the message and its reply from a header; 0 if they are not given."""
-    found = _SIZES.search(str(MessageProto.FromString(head).metadata.group_id))
-    return (int(found[1]), int(found[2])) if found else (0, 0)
 
 
 def round_of(head: bytes) -> int | None:

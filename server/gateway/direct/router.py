@@ -209,6 +209,8 @@ class Router:
             raise RefusedError(f"a message of run {head.run_id} was submitted for run {run.run_id}")
         if not (DIGEST.fullmatch(head.message_id) and all(map(FILE_DIGEST.fullmatch, message.downloads))):
             raise RefusedError("the ID of a message or the digest of its file is not a SHA-256")
+        if envelope.transfer.base and not DIGEST.fullmatch(envelope.transfer.base):
+            raise RefusedError("the digest of a message's base is not a SHA-256")
         run.messages[head.message_id] = message
         run.unconfirmed.discard(head.message_id)
         run.message_bytes += message.size_bytes

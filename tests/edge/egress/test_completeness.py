@@ -63,7 +63,8 @@ LINK_FIELDS = {
     "FileRef": "digest size_bytes |",
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
-    "Envelope": "head objects object_file files error | prefetch stage is_query",
+    "Envelope": "head objects object_file files error | prefetch stage is_query transfer",
+    "Transfer": "| down_bytes up_bytes deadline_s is_flexible base",
     "ErrorDetails": "cause | until_s study",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
     " node_proof revision",

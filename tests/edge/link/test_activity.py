@@ -14,6 +14,7 @@ from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from edge.status import _work_directories
 from fl.flower.wire import deadlines
+from fl.link import link_pb2 as link
 from fl.link import link_pb2 as wire
 from fl.protocol.study import Study
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
@@ -177,17 +178,17 @@ async def test_a_resumable_run_keeps_its_work_directory_for_its_lifetime_but_not
 
 
 @pytest.mark.parametrize(
-    ("group", "received_s", "due_s"),
+    ("transfer", "received_s", "due_s"),
     [
-        ("1 within 60", 500, 160),
-        ("1 within 60 flexible", 500, 560),
-        ("1 within 60 flexible", 1090, 1100),
-        ("1", 5, 1100),
+        (link.Transfer(deadline_s=60), 500, 160),
+        (link.Transfer(deadline_s=60, is_flexible=True), 500, 560),
+        (link.Transfer(deadline_s=60, is_flexible=True), 1090, 1100),
+        (link.Transfer(), 5, 1100),
     ],
 )
-def test_time_in_the_queue_does_not_shorten_a_flexible_deadline(group, received_s, due_s):
-    head = message_pb2.Message(metadata={"created_at": 100, "ttl": 1000, "group_id": f"{group} bytes 1 1"})
-    assert deadlines.due_s(head.SerializeToString(), received_s=received_s) == due_s
+def test_time_in_the_queue_does_not_shorten_a_flexible_deadline(transfer, received_s, due_s):
+    head = message_pb2.Message(metadata={"created_at": 100, "ttl": 1000})
+    assert deadlines.due_s(head.SerializeToString(), transfer, received_s=received_s) == due_s
 
 
 @scenario()

@@ -34,8 +34,8 @@ async def deliver_at_noon(it, up_bytes, deadline_s, spent_bytes=0):
     now_s = [NOON_S]
     it.status.centre.limits.clock = lambda: now_s[0]
     it.status.centre.limits.count(up=spent_bytes)
-    group, ttl = deadlines.with_deadline("1", deadline_s), deadlines.ttl_for(deadline_s)
-    return await it.centre.deliver_model(CONTENT, up_bytes=up_bytes, group=group, created_at=NOON_S, ttl=ttl), now_s
+    times = {"deadline_s": deadline_s, "created_at": NOON_S, "ttl": deadlines.ttl_for(deadline_s)}
+    return await it.centre.deliver_model(CONTENT, up_bytes=up_bytes, **times), now_s
 
 
 def slow_line(port):

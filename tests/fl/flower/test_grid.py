@@ -88,12 +88,14 @@ def test_a_lost_message_is_sent_three_times_at_most(tmp_path, losses, failed):
     assert len(state.rounds[1].landed) == 3 - len(failed)
 
 
-@pytest.mark.parametrize(("count_late", "group"), [(False, "1 within 200000 bytes"), (True, "1 bytes")])
-def test_a_deadline_of_several_days_reaches_the_site(tmp_path, count_late, group):
+@pytest.mark.parametrize(("count_late", "deadline_s"), [(False, 200_000), (True, None)])
+def test_a_deadline_of_several_days_reaches_the_site(tmp_path, count_late, deadline_s):
     config = run_config(1, round={"deadline_s": 200_000, "count_late": count_late})
     peers, _ = train(tmp_path, SiteSimulator(federation(2)), config)
     _, _, metadata = peers.seen[-1]
-    assert metadata.group_id.startswith(group)
+    transfer = peers.transfers[-1]
+    assert (transfer.deadline_s if transfer.HasField("deadline_s") else None) == deadline_s
+    assert transfer.down_bytes == transfer.up_bytes > 0
     assert metadata.ttl == 200_000 > DEFAULT_TTL
 
 

@@ -7,7 +7,7 @@ from flwr.proto import message_pb2
 
 from fl.errors import RefusedError
 from fl.flower.wire import metadata
-from fl.flower.wire.messages import with_file, with_sizes
+from fl.flower.wire.messages import with_file
 from fl.link import _stripes
 from fl.link import link_pb2 as link
 from server.gateway import files
@@ -32,15 +32,17 @@ class FileCentre(FleetCentre):
         self.node = Node("site-1", NODE_ID, b"")
         self.uploads = _stripes.Uploads()
 
-    def model_message(self, content, up_bytes=0, group="1", **fields):
+    def model_message(self, content, up_bytes=0, deadline_s=None, **fields):
         """Return a new message with an attached model, which the node may download. ``fields`` replace its metadata."""
         digest = hashlib.sha256(content).hexdigest()
         head = message_pb2.Message.FromString(self.message().head)
-        group_id = with_file(with_sizes(group, len(content), up_bytes), digest)
+        group_id = with_file("1", digest)
         head.metadata.MergeFrom(message_pb2.Metadata(group_id=group_id, **fields))
         (self.files.directory / str(RUN)).mkdir(exist_ok=True)
         (self.files.directory / str(RUN) / digest).write_bytes(content)
-        return self._expect(head)
+        message = self._expect(head)
+        message.transfer.CopyFrom(link.Transfer(down_bytes=len(content), up_bytes=up_bytes, deadline_s=deadline_s))
+        return message
 
     def post_model(self, content):
         """Let the node download a model without sending its message; return the message's id and the digest."""

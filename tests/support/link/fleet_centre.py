@@ -11,7 +11,7 @@ import time
 import grpc
 from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, run_pb2
 
-from fl.flower.wire.messages import with_file, with_sizes
+from fl.flower.wire.messages import with_file
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
 from fl.link.envelope import DIRECT_PROTOCOL, reason_in
@@ -83,7 +83,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         created_at, group = time.time(), "1"
         if model:
             self.files[object_id(model)] = model
-            group = with_file(with_sizes(group, len(model), len(model)), object_id(model))
+            group = with_file(group, object_id(model))
+            fields["transfer"] = link.Transfer(down_bytes=len(model), up_bytes=len(model))
         metadata = message_pb2.Metadata(
             run_id=run_id,
             message_id=object_id(repr(created_at).encode()),
