@@ -33,7 +33,7 @@ from fl.protocol.protection import MinimumProtection
 DATA_KEYS = ("data-dir", "task-rename", "data-access")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
-_PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
+PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
 _UNMASKED_APP = "the site's policy sets secagg.required, but the app masks nothing; add secagg_mod to its ClientApp"
 
 
@@ -118,7 +118,7 @@ def _check_script(request: SiteRequest) -> None:
 def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
     """Decide on a request for a dataset. ``edge._permits`` repeats this, and a repetition stores nothing."""
     if request.needs_work_directory and policy.needs_noise:
-        raise RefusedError(_PRIVATE_WORK)
+        raise RefusedError(PRIVATE_WORK)
     is_app = not request.is_run_file
     if is_app and policy.secagg.required and app_masks.of_bundle(request.bundle) is app_masks.Masks.NONE:
         raise RefusedError(_UNMASKED_APP)

@@ -422,7 +422,7 @@ def vector_of(arrays: Arrays, out: F32 | None = None) -> F32:
     return vector_P
 
 
-def _shared_vector(arrays: Arrays) -> F32:
+def shared_vector(arrays: Arrays) -> F32:
     """Like ``vector_of``, but without a copy if the arrays are the ``Layout.split`` of one vector. Do not modify it."""
     if isinstance(arrays, VectorArrays):
         return arrays.vector_P

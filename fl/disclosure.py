@@ -10,10 +10,10 @@ sent to the centre if
 
 Hints never contain data, and accompany a message that is sent unchanged. For any other exception, such as one from a
 library or a custom task, the centre receives the class name and an error code that identifies it in the site's log.
-Unless differential privacy applies, callers add the file and line in the researcher's own code (``_with_location``).
+Unless differential privacy applies, callers add the file and line in the researcher's own code (``with_location``).
 The names of classes, files and modules are checked against source code; see ``fl.system._bundle_source``.
 
-Unless the policy sets ``data.row_numbers``, ``_without_row_numbers`` is applied to every error and warning in a reply.
+Unless the policy sets ``data.row_numbers``, ``without_row_numbers`` is applied to every error and warning in a reply.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def redact_error(err: BaseException) -> str:
     else:
         log.error("%s (%s)", private(err), code, exc_info=err)
     reason = public(err)
-    return _with_location(reason, err) if _adds_locations.get() else reason
+    return with_location(reason, err) if _adds_locations.get() else reason
 
 
 @contextlib.contextmanager
@@ -131,8 +131,8 @@ def _log_reference(err: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def _running_app(directory: Path) -> Iterator[None]:
-    """Declare the directory with the code that the centre has sent, for ``_with_location``."""
+def running_app(directory: Path) -> Iterator[None]:
+    """Declare the directory with the code that the centre has sent, for ``with_location``."""
     token = _app_directory.set(directory.resolve())
     try:
         yield
@@ -141,8 +141,8 @@ def _running_app(directory: Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _adding_locations(*, is_allowed: bool) -> Iterator[None]:
-    """Apply ``_with_location`` to errors that the block reports instead of raising, as a data check does."""
+def adding_locations(*, is_allowed: bool) -> Iterator[None]:
+    """Apply ``with_location`` to errors that the block reports instead of raising, as a data check does."""
     token = _adds_locations.set(is_allowed)
     try:
         yield
@@ -150,7 +150,7 @@ def _adding_locations(*, is_allowed: bool) -> Iterator[None]:
         _adds_locations.reset(token)
 
 
-def _with_location(reason: str, err: BaseException) -> str:
+def with_location(reason: str, err: BaseException) -> str:
     """Add the running app's innermost file and line, and its failed import, to a reason that has only an error code.
 
     Which line fails can depend on a record, as the code does, so do not call this under differential privacy.
@@ -187,11 +187,11 @@ def _is_missing_from_app(err: BaseException) -> bool:
     return False
 
 
-def _without_row_numbers(text: str) -> str:
+def without_row_numbers(text: str) -> str:
     """Remove the positions of records, with which a run file's settings could locate a person and link their values.
 
     Example:
-        >>> _without_row_numbers("column age is empty in row 1,141; rows 7, 8 and 12 repeat it")
+        >>> without_row_numbers("column age is empty in row 1,141; rows 7, 8 and 12 repeat it")
         'column age is empty in some row; some rows repeat it'
     """
     return _ROW_NUMBERS.sub(lambda found: f"some {found[1]}{found[2]}".lower(), text)

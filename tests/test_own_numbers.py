@@ -87,7 +87,7 @@ class WatchedSites:
         site = Site(name, directory / "data", split=self._split, access=access, num_rounds=config.run.rounds)
         answering = worker.Worker(self._task, config.training, site, self._keys[name], store=self._stores[name])
         place = kept.Place(processes=self.processes, directory=directory / "project", may_stay=True)
-        with kept.placed(place), disclosure._running_app(place.directory):
+        with kept.placed(place), disclosure.running_app(place.directory):
             return answering.answer(request, arrays, payload, state_ref_for(config, self._journal.state, name, request))
 
     def _admit(self, home, request):

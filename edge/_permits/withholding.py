@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from edge import egress
 from edge.egress._withheld import WithheldOutcome
-from edge.egress.entries import _record_withheld
+from edge.egress.entries import record_withheld
 from edge.home import Home
 from edge.request import SiteRequest
 from edge.spool import studies
@@ -36,7 +36,7 @@ class Withheld:
 
     def log(self, outcome: WithheldOutcome, reason: str) -> None:
         """Log what has become of it."""
-        _record_withheld(self._home, self._request, outcome, reason, study_id=self._study_id)
+        record_withheld(self._home, self._request, outcome, reason, study_id=self._study_id)
 
     def log_refusal(self, reason: str) -> None:
         """Log the refusal that is sent in its place."""

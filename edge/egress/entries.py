@@ -198,7 +198,7 @@ def record_decision(
             _withheld.note_open_sums(home, f"the owner {decision} study {study_id}", study_id=study_id)
 
 
-def _record_withheld(
+def record_withheld(
     home: Home, request: SiteRequest, outcome: _withheld.WithheldOutcome, reason: str, *, study_id: str
 ) -> None:
     """Log what was held back, after the edit that may have caused it; raises ``StorageError``."""

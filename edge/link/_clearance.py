@@ -12,7 +12,7 @@ from edge._permits import store
 from edge._permits.withholding import Withheld
 from edge.connection._tasks import cancel_all
 from edge.egress import _pause
-from edge.egress.entries import _record_withheld
+from edge.egress.entries import record_withheld
 from edge.home import Home, SiteFile
 from edge.spool import _kept_replies
 from edge.status import _work_directories
@@ -166,7 +166,7 @@ def erase_withdrawn(home: Home, site: SiteFile) -> None:
             continue
         entry.delete()
         try:
-            _record_withheld(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
+            record_withheld(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
         except StorageError as err:
             log.warning("%s", err.message)
 

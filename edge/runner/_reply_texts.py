@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from edge.runner import clientapp
-from fl.disclosure import _without_row_numbers
+from fl.disclosure import without_row_numbers
 from fl.flower import records
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
@@ -58,7 +58,7 @@ def read_figures(path: Path) -> list[str]:
     with path.open("rb") as file, contextlib.suppress(ValueError, TypeError, AttributeError, RecursionError):
         objects = _Objects(file)
         record = dict[str, Any](messages.config_record(reply_id, objects, "reply") or {})
-        separate = (messages._metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
+        separate = (messages.metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
         metrics, sums = json.loads(record[records.BRIEF]) if records.BRIEF in record else separate
         found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]
         omitted = (*NOT_FROM_RECORDS, *_PROBLEMS)  # the last are texts
@@ -77,7 +77,7 @@ def redact(path: Path, task: Task) -> None:
     """
     stored, replies = clientapp.read_reply(path), _replies(path)
     texts = [stored.failure, *(text for reply in replies.values() for text in texts_of(reply))]
-    if all(text == _without_row_numbers(text) for text in texts):
+    if all(text == without_row_numbers(text) for text in texts):
         return
     _rewrite(path, task, {name: redacted(reply) for name, reply in replies.items()})
 
@@ -107,14 +107,14 @@ def _rewrite(path: Path, task: Task, replies: Mapping[str, Reply]) -> None:
     except Exception as err:  # the task wrote these objects, so they may be anything
         raise ValueError("it is malformed") from err
     if original.has_error():
-        reason = dataclasses.replace(stored.reason, text=_without_row_numbers(stored.failure))
+        reason = dataclasses.replace(stored.reason, text=without_row_numbers(stored.failure))
         message = messages.error_reply(task.message, original.error.code, reason)
     else:
         message = messages.empty_reply(task.message)
         message.content, message.metadata.group_id = original.content, original.metadata.group_id
         for name, reply in replies.items():
             _encode(message.content.config_records[name], _FAILURE_KEYS[name], reply)
-    clientapp._write_reply(path, message, context)
+    clientapp.write_reply(path, message, context)
 
 
 class _Objects(dict[str, bytes]):

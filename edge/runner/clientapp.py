@@ -348,10 +348,10 @@ def answer(
 
     def write(reply: Message) -> None:
         context.node_config.update(original)  # the run's next task starts from this context
-        _write_reply(answered, reply, context)
+        write_reply(answered, reply, context)
 
     blob_store = files.SiteBlobStore(task_file.attachment_path(received), task_file.attachment_path(answered), state)
-    with disclosure.capture_errors() as errors, disclosure._running_app(directory), files.use_blob_store(blob_store):
+    with disclosure.capture_errors() as errors, disclosure.running_app(directory), files.use_blob_store(blob_store):
         try:
             if folders and reference != RUN_FILE_APP:
                 _enter_run_folder(folders / (folder or str(context.run_id)))
@@ -372,12 +372,12 @@ def answer(
 
 def write_error(path: Path, task: Task, code: int, reason: Reason) -> None:
     """Write an error reply on behalf of an app that cannot reply."""
-    _write_reply(path, messages.error_reply(task.message, code, reason), None)
+    write_reply(path, messages.error_reply(task.message, code, reason), None)
 
 
 def write_empty(path: Path, task: Task) -> None:
     """Write a reply without content on behalf of an app."""
-    _write_reply(path, messages.empty_reply(task.message), None)
+    write_reply(path, messages.empty_reply(task.message), None)
 
 
 def write_requirements(path: Path, task: Task, report: Report, *, job: RunFileJob | None = None) -> None:
@@ -387,7 +387,7 @@ def write_requirements(path: Path, task: Task, report: Report, *, job: RunFileJo
         reply.content = records.encode_reply(Reply(site="", request=job.request, report={REPORT_KEY: report.encode()}))
     else:
         reply.content[REPORT_KEY] = ConfigRecord({REPORT_KEY: report.encode()})
-    _write_reply(path, reply, None)
+    write_reply(path, reply, None)
 
 
 def write_repeated(path: Path, task: Task, stored: StoredReply) -> None:
@@ -395,7 +395,7 @@ def write_repeated(path: Path, task: Task, stored: StoredReply) -> None:
     reply = messages.empty_reply(task.message)
     reply.content = stored.content
     reply.metadata.group_id = messages.with_file(reply.metadata.group_id, stored.file)
-    _write_reply(path, reply, None)
+    write_reply(path, reply, None)
 
 
 def read_reply(path: Path) -> SerialisedReply:
@@ -464,7 +464,8 @@ def _read_input(received: Path) -> tuple[Context, Message, str]:
     return context, messages.assemble_message(task.message_id, contents), folder
 
 
-def _write_reply(path: Path, reply: Message, context: Context | None) -> None:
+def write_reply(path: Path, reply: Message, context: Context | None) -> None:
+    """Write a reply to an output file, with the context that the run's next task starts from, if any."""
     writer = task_file.Writer(path)
     with messages.cached_object_ids():
         parts = messages.split_message(reply)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edge import egress
 from edge.egress import _withheld
-from edge.egress.entries import _record_withheld
+from edge.egress.entries import record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import _reply_texts, clientapp
@@ -89,7 +89,7 @@ class EgressRecord:
     def log_withdrawal(self, withdrawal: WithdrawnError) -> None:
         """Log that the task's result was withheld; raises ``StorageError``."""
         reason = disclosure.public(withdrawal.refusal)
-        _record_withheld(self._home, self._permit.request, withdrawal.outcome, reason, study_id=self._permit.study_id)
+        record_withheld(self._home, self._permit.request, withdrawal.outcome, reason, study_id=self._permit.study_id)
 
     def _note_unprotected_app(self) -> None:
         """Enter a reply in the privacy ledger that has bypassed the pipeline, which would have done that."""

@@ -134,7 +134,7 @@ def keep(path: Path, directory: Path) -> None:
         old.unlink()
 
 
-def _volume_mib(directory: Path) -> int:
+def volume_mib(directory: Path) -> int:
     """Return the size of a pod's volume for these files. The ledger grows with each run, and is replaced by a copy."""
     return (MAX_BYTES + 2 * _ledger_bytes(directory)) // 2**20
 

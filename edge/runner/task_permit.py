@@ -17,7 +17,7 @@ from typing import Any
 from edge import datasets
 from edge._permits import store as permits
 from edge._permits.permit import Permit, Verdict
-from edge.admission import _PRIVATE_WORK, Admission, admit
+from edge.admission import PRIVATE_WORK, Admission, admit
 from edge.approvals.gate import scope_of
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.egress import _pause, ledger_guard
@@ -31,7 +31,7 @@ from edge.spool import studies
 from edge.status.usage import Usage
 from fl.config._project.script import is_script
 from fl.errors import FLError, RefusedError, StorageError
-from fl.flower.node import _INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
+from fl.flower.node import INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
 from fl.flower.records import (
     RunFileJob,
     _read_keep_loaded,
@@ -149,7 +149,7 @@ class TaskPermit:
         node_config = self._node_config_for(app, admission, previous_node_config)
         self.node_config = node_config
         if not self.request.is_builtin:
-            self.grant = self._grant_for(policy, admission, interpreter=node_config.get(_INTERPRETER, ""))
+            self.grant = self._grant_for(policy, admission, interpreter=node_config.get(INTERPRETER, ""))
         if node_config == previous_node_config:
             return context
         return messages.with_node_config(context, node_config)
@@ -172,7 +172,7 @@ class TaskPermit:
         """Refuse the request, or create its permit."""
         is_private = _reuse.is_private(self.request, self._task.message_id, configs)
         if self.request.needs_work_directory and is_private:
-            raise RefusedError(_PRIVATE_WORK)
+            raise RefusedError(PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         self.request = _with_confinement_needs(self.request, self._site, policy, app)
         last_pause_ns = _pause.last_ns(self._home)  # before the decision, so that a pause during it is not missed
@@ -196,11 +196,11 @@ class TaskPermit:
         node_config = admission.node_config(previous)
         if request.study.run:
             node_config["run-name"] = request.study.run
-        for key in (_INTERPRETER, PUBLIC_SEEDS, RUN_SECRET):  # the owner may have changed them since the previous task
+        for key in (INTERPRETER, PUBLIC_SEEDS, RUN_SECRET):  # the owner may have changed them since the previous task
             node_config.pop(key, None)
         environment = _script_of(app).get("environment")
         if environment in self._site.environments:
-            node_config[_INTERPRETER] = self._site.environments[str(environment)]
+            node_config[INTERPRETER] = self._site.environments[str(environment)]
         if request.is_run_file and self._site.public_seeds:
             node_config[PUBLIC_SEEDS] = True
         if request.is_run_file and not request.is_builtin:

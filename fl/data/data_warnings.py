@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 _NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { clipped_loss = 5.0 }"
 """Tells the centre that a private sum has zeros for the accuracy. It depends on the task, and not on any record."""
 
-_RESTARTS_KEEP = (
+RESTARTS_KEEP = (
     "with [privacy], the script's optimiser and scheduler start afresh in each round; "
     'to vary the rate, read setting("learning_rate") in the loop, and set training.schedule'
 )

@@ -23,4 +23,4 @@ def allows_locations(context: Context) -> bool:
 
 def with_allowed_location(reason: str, err: BaseException, context: Context) -> str:
     """Add the file and line to a redacted error, if the policy allows that."""
-    return disclosure._with_location(reason, err) if allows_locations(context) else reason
+    return disclosure.with_location(reason, err) if allows_locations(context) else reason

@@ -116,13 +116,13 @@ def _answer(message: Message, context: Context) -> Reply:
         # A ConfigError only quotes the run file, which the centre has. Any other error may contain site data.
         reason = err.message if isinstance(err, ConfigError) else disclosure.redact_error(err)
         if may_locate:
-            reason = disclosure._with_location(reason, err)
+            reason = disclosure.with_location(reason, err)
         failure = Failure(code="task_failed", reason=reason, cause=disclosure.public_cause(err))
         return Reply(site=site.id, request=job.request, failure=failure)
 
     worker = _worker_for(message, context, task, training, site)
     ranks = int(context.node_config.get("fedfleet-ranks", 1))
-    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files._attached_base()):
+    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files.attached_base()):
         return worker.answer(job.request, arrays, payload, state)
 
 
@@ -138,7 +138,7 @@ def _worker_for(message: Message, context: Context, task: Task, training: Traini
         run=run_of(context),
         store=files.state_store(),
         keeps_history=True,
-        write_vector=files._vector_writer() if records.accepts_files(message.content) else None,
+        write_vector=files.vector_writer() if records.accepts_files(message.content) else None,
     )
 
 
@@ -156,7 +156,7 @@ def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[T
         if not needs_base(job.request):  # a custom task's constructor may read the base
             task = UnloadedTask() if is_custom else create()
             return task, None
-        folder = files._attached_base()
+        folder = files.attached_base()
         if folder is None:
             raise ConfigError("run.send_base needs a fedfleet site, but this is a plain SuperNode")
         job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))

@@ -183,7 +183,7 @@ def attached_model() -> Arrays:
     return FileArrays(_store.model, "")
 
 
-def _attached_base() -> Path | None:
+def attached_base() -> Path | None:
     """Return the folder of the current message's sent base, if the runner has provided one."""
     link = _sent_base.link_beside(_store.model) if _store else None
     return link.resolve() if link and link.is_dir() else None
@@ -205,7 +205,7 @@ def _vector_path() -> Path:
     return _store.reply.with_name(f"{_store.reply.name}.part")
 
 
-def _vector_writer() -> Callable[[Iterable[Vector], Algorithm], VectorFile] | None:
+def vector_writer() -> Callable[[Iterable[Vector], Algorithm], VectorFile] | None:
     """Return the function that stores a masked vector until ``write_attachment`` attaches or deletes it."""
     return functools.partial(VectorFile.write, _vector_path()) if _store else None
 

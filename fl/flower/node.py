@@ -35,7 +35,7 @@ STAGE_RECORD, STEP = "fedfleet.secagg", "step"
 """A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.
 They are here because the runner reads them, and importing ``fl.flower.secagg`` loads the server side."""
 
-_INTERPRETER = "fedfleet-interpreter"
+INTERPRETER = "fedfleet-interpreter"
 """The key of ``node_config`` with the interpreter of a script's environment."""
 RUN_SECRET = "fedfleet-run-secret"  # noqa: S105  # a key's name
 PUBLIC_SEEDS = "fedfleet-public-seeds"
@@ -55,7 +55,7 @@ def site_of(context: Context) -> Site:
         task=SiteTask.decode(str(config["task-rename"])) if "task-rename" in config else SiteTask(),
         access=access,
         work_dir=Path(str(config[WORK_DIR])) if config.get(WORK_DIR) else None,
-        _interpreter=str(config.get(_INTERPRETER, "")),
+        _interpreter=str(config.get(INTERPRETER, "")),
     )
 
 

@@ -102,7 +102,7 @@ def class_sum_name(number: int) -> str:
 
 CLASS_SUMS = (OUTPUTS, *map(class_sum_name, range(MAX_CLASSES)))
 """The names of all sums in a class count."""
-_KNOWS_OUTPUTS = class_sum_name(0)
+KNOWS_OUTPUTS = class_sum_name(0)
 """A script counts no classes, so this sum counts the sites whose evaluation shows the number of outputs."""
 
 

@@ -189,7 +189,7 @@ def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
         yield "a period or leaf can have fewer people"
 
 
-def _output_control(job: DecodedRequest) -> int | None:
+def output_control(job: DecodedRequest) -> int | None:
     """Return the smallest cell that the centre may publish, or ``None`` if it need not count people for this site."""
     min_cell = job.policy.data.min_cell
     counts_people = min_cell > 1 or job.site.access.id_column
@@ -198,10 +198,10 @@ def _output_control(job: DecodedRequest) -> int | None:
 
 def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
     """For a data check: return why the policy would refuse a fit, if it would. Only ``may_read`` lets it read data."""
-    return _preview(job, may_read=may_read)[0]
+    return preview(job, may_read=may_read)[0]
 
 
-def _preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, list[str]]:
+def preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, list[str]]:
     """Return the ``obstacle``, and the columns whose subgroups the site withholds."""
     if not isinstance(job.task, Analysis):
         return "", []

@@ -113,7 +113,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
             analysis_checks.check_private_query(job)
     if isinstance(job.operation, operations.Personalise) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
-    if operations._is_interval_query(job.operation) and (refusal := _intervals_refusal(job)):
+    if operations._is_interval_query(job.operation) and (refusal := intervals_refusal(job)):
         raise PolicyError(refusal, key="data.intervals")
     if not rule.releases:
         return rule
@@ -198,7 +198,7 @@ def _asks_for_own_model(job: DecodedRequest) -> bool:
     return provenance.may_depend_on_data(job.task, job.site)
 
 
-def _intervals_refusal(job: DecodedRequest) -> str:
+def intervals_refusal(job: DecodedRequest) -> str:
     """Return why the site sends no sums for intervals; empty if it does. No data is read."""
     if hides_records(job):
         return "the sums for intervals have no form with differential privacy"

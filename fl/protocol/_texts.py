@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-from fl.disclosure import _without_row_numbers
+from fl.disclosure import without_row_numbers
 from fl.protocol.port import Reply
 
 _PROBLEMS = ("unreadable", "refused")
@@ -22,11 +22,11 @@ def redacted(reply: Reply) -> Reply:
     """Return the reply without row numbers in its texts."""
     return dataclasses.replace(
         reply,
-        failure=reply.failure and dataclasses.replace(reply.failure, reason=_without_row_numbers(reply.failure.reason)),
+        failure=reply.failure and dataclasses.replace(reply.failure, reason=without_row_numbers(reply.failure.reason)),
         warnings=tuple(_redacted(reply.warnings)),
         report={key: _redacted(value) if key in _PROBLEMS else value for key, value in reply.report.items()},
     )
 
 
 def _redacted(texts: Iterable[str]) -> list[str]:
-    return list(dict.fromkeys(map(_without_row_numbers, texts)))  # repetitions would count the rows
+    return list(dict.fromkeys(map(without_row_numbers, texts)))  # repetitions would count the rows

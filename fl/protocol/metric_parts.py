@@ -20,10 +20,10 @@ ROWS = "evaluation rows"
 CLASSES = "class counts"
 TRAINING = "training "
 """The prefix of a training metric's part. An evaluation metric that is a mean or a ratio names its own."""
-_CONFUSION, _SCORES, _OUTPUTS = "confusion counts", "score histograms", "model outputs"
+CONFUSION, _SCORES, _OUTPUTS = "confusion counts", "score histograms", "model outputs"
 _ERRORS, _RISKS = "squared errors", "errors of risks"
 _USERS: Mapping[str, Collection[str]] = {
-    _CONFUSION: pooled.NEED_COUNTS,
+    CONFUSION: pooled.NEED_COUNTS,
     _SCORES: pooled.NEED_HISTOGRAMS,
     _ERRORS: pooled.REGRESSION_METRICS,
     _RISKS: ("brier",),
@@ -56,7 +56,7 @@ def of_sums(keys: Mapping[str, Sequence[Key]]) -> list[Part[Key]]:
         if group:
             groups[part][group] += own_keys
     # Where the number of classes is unknown, the layout has classes that no model has. They need no opening.
-    for label, group_keys in groups.get(_CONFUSION, {}).items():
+    for label, group_keys in groups.get(CONFUSION, {}).items():
         group_keys += (key for size in range(2, int(label) + 1) for key in keys.get(f"model{size}", ()))
     return [Part(name, span, [*groups[name].values()] or [span]) for name, span in spans.items()]
 
@@ -69,7 +69,7 @@ def _place(name: str) -> tuple[str, str]:
             return _SCORES, kind + label
         if kind == "class":
             return CLASSES, label
-        return (_OUTPUTS, "") if kind == "model" else (_CONFUSION, label if kind == "there" else "")
+        return (_OUTPUTS, "") if kind == "model" else (CONFUSION, label if kind == "there" else "")
     if name in _PART_OF:
         return _PART_OF[name], ""
     metric, _, side = name.rpartition("/")

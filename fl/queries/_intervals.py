@@ -178,13 +178,13 @@ def _revealing_matrix(asked: Sequence[str], observation: Observation, site: Site
     return set(_influence.OF_MATRIX).intersection(pooled.of_classes(asked, observation.result.sums))
 
 
-def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppression._People, site: Site) -> set[str]:
+def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppression.People, site: Site) -> set[str]:
     """Return the metrics of classes whose counts ``suppress_sums`` removes from a site's sums."""
     min_cell = suppression.min_cell_of(site)
     sent = suppression.suppress_sums(sums, min_cell, is_masked=site.access.is_masked, people=people)
     withheld: set[str] = set()
     if not any(map(suppression._HISTOGRAM.fullmatch, sent)):
         withheld.update(_influence.OF_HISTOGRAMS)
-    if not any(map(suppression._CONFUSION.fullmatch, sent)):
+    if not any(map(suppression.CONFUSION.fullmatch, sent)):
         withheld.update(_influence.OF_CONFUSION)
     return withheld.intersection(pooled.of_classes(asked, sums))

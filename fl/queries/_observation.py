@@ -47,7 +47,7 @@ class Observation:
     result: EvaluationResult
     rows: Rows
     has_patients: bool
-    people: suppression._People
+    people: suppression.People
     """The people in the cells that the owner's ``data.min_cell`` protects."""
     varying: frozenset[str] = frozenset()
     """The metrics whose values cannot be paired with another model's, because their order is not fixed."""
@@ -69,7 +69,7 @@ def observe(task: Task, site: Site, asked: Sequence[str], evaluate: Callable[[],
     Raises:
         TaskError: If the task does not name one patient for each example.
     """
-    with _examples.collecting(wants_values=True) as examples, suppression._counting_people(task, site) as people:
+    with _examples.collecting(wants_values=True) as examples, suppression.counting_people(task, site) as people:
         result = evaluate()
     count = result.num_examples
     totals = _influence.totals_of(result.metrics, result.sums, count, asked)

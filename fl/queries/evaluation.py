@@ -93,7 +93,7 @@ class Evaluation(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with score_bins.using(self.score_edges), suppression._counting_people(task, site) as people:
+        with score_bins.using(self.score_edges), suppression.counting_people(task, site) as people:
             found = evaluate_model(
                 task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
             )

@@ -62,7 +62,7 @@ class MeanPlacements(Query):
         with (
             score_bins.using(self.score_edges),
             _examples.collecting(wants_values=False) as examples,
-            suppression._counting_people(task, site) as people,
+            suppression.counting_people(task, site) as people,
         ):
             result = evaluate_model(task, site, training, model, digest=self.model, asked=ASKED)
         min_cell = suppression.min_cell_of(site)

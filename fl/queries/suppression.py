@@ -44,7 +44,7 @@ CLASSES = with_tag(
 )
 METRICS = "a metric of classes may therefore omit this site, be named as approximate, or have no value"
 
-_CONFUSION, _HISTOGRAM = re.compile(r"(hit|there|said)\d+"), re.compile(r"(of|not)\d+\.\d+")
+CONFUSION, _HISTOGRAM = re.compile(r"(hit|there|said)\d+"), re.compile(r"(of|not)\d+\.\d+")
 _MATRIX = re.compile(r"cell\d+")
 """The names of the counts in ``fl.metrics.pooled``."""
 
@@ -122,7 +122,7 @@ def _merged_buckets(counts_B: I64, min_cell: int, shares_B: I64 | None) -> I64:
 
 
 @dataclasses.dataclass
-class _People:
+class People:
     """The people behind an evaluation or class counts. Where they are unknown, the examples are counted.
 
     Attributes:
@@ -139,9 +139,9 @@ class _People:
 
 
 @contextlib.contextmanager
-def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
+def counting_people(task: Task, site: Site | None) -> Iterator[People]:
     """Count the people in the cells of the evaluation that runs in this context. The result is filled on exit."""
-    found = _People()
+    found = People()
     if not (site and site.access.id_column):
         yield found
         return
@@ -170,7 +170,7 @@ def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
 
 
 def suppress_sums(
-    sums: Mapping[str, float], min_cell: int, *, is_masked: bool, people: _People | None = None
+    sums: Mapping[str, float], min_cell: int, *, is_masked: bool, people: People | None = None
 ) -> dict[str, float]:
     """Suppress the small counts among class counts, or among the sums of an evaluation (``fl.metrics.pooled``).
 
@@ -183,10 +183,10 @@ def suppress_sums(
     """
     if min_cell <= 1:
         return dict(sums)
-    people = people or _People()
+    people = people or People()
     if pooled.OUTPUTS in sums:
         return {**sums, **_class_counts(sums, min_cell, people.classes)}
-    confusion = {name: value for name, value in sums.items() if _CONFUSION.fullmatch(name)}
+    confusion = {name: value for name, value in sums.items() if CONFUSION.fullmatch(name)}
     scores = {name: value for name, value in sums.items() if _HISTOGRAM.fullmatch(name)}
     matrix = {name: value for name, value in sums.items() if _MATRIX.fullmatch(name)}
     if confusion or scores:
@@ -196,7 +196,7 @@ def suppress_sums(
     }
     if pooled.BAD in others:  # the metrics are undefined for any number of non-finite outputs
         others[pooled.BAD] = max(others[pooled.BAD], min_cell)
-    cells = [*_confusion_cells(confusion, is_masked), *people.classes, *(() if is_masked else people.errors)]
+    cells = [*confusion_cells(confusion, is_masked), *people.classes, *(() if is_masked else people.errors)]
     if confusion and any(0 < count < min_cell for count in cells):
         others[pooled.WITHOUT_COUNTS if is_masked else pooled.WITHHELD_COUNTS] = 1
     elif matrix and not is_masked and any(0 < count < min_cell for count in (*matrix.values(), *people.matrix)):
@@ -214,7 +214,7 @@ def suppress_sums(
     return others | histograms
 
 
-def smallest_matrix_cell(cells: Mapping[str, I64], people: _People) -> int:
+def smallest_matrix_cell(cells: Mapping[str, I64], people: People) -> int:
     """Return the fewest examples or people in a cell of the confusion matrix that has any; 0 without classes."""
     if not cells:
         return 0
@@ -223,7 +223,7 @@ def smallest_matrix_cell(cells: Mapping[str, I64], people: _People) -> int:
 
 
 def suppress_evaluation(
-    evaluated: EvaluationResult, names: Sequence[str], min_cell: int, *, is_masked: bool, people: _People | None = None
+    evaluated: EvaluationResult, names: Sequence[str], min_cell: int, *, is_masked: bool, people: People | None = None
 ) -> EvaluationResult:
     """Apply ``suppress_sums`` to an evaluation, and compute the metrics ``names`` from the remaining counts."""
     if min_cell <= 1:
@@ -318,7 +318,7 @@ def _class_counts(sums: Mapping[str, float], min_cell: int, people: Sequence[int
     return kept | {largest: counts[largest] + sum(counts.values()) - sum(kept.values())}
 
 
-def _confusion_cells(confusion: Mapping[str, float], is_masked: bool) -> list[float]:
+def confusion_cells(confusion: Mapping[str, float], is_masked: bool) -> list[float]:
     """Return the size of each class and, if unmasked, its true positives, false negatives and false positives."""
     cells = []
     for label in {name.lstrip(string.ascii_lowercase) for name in confusion}:

@@ -160,10 +160,10 @@ def _own_influences(observation: Observation, asked: Sequence[str]) -> dict[str,
 def _facts(observation: Observation) -> dict[str, Any]:
     """Return a model's metrics, and its smallest counts as ``suppress_sums`` sees them."""
     sums = observation.result.sums
-    confusion = {name: value for name, value in sums.items() if suppression._CONFUSION.fullmatch(name)}
+    confusion = {name: value for name, value in sums.items() if suppression.CONFUSION.fullmatch(name)}
     histograms = [counts_K.sum() for curve in pooled.histograms(sums).values() for counts_K in curve]
-    classes = [*suppression._confusion_cells(confusion, is_masked=True), *histograms, *observation.people.classes]
-    errors = [*suppression._confusion_cells(confusion, is_masked=False), *observation.people.errors]
+    classes = [*suppression.confusion_cells(confusion, is_masked=True), *histograms, *observation.people.classes]
+    errors = [*suppression.confusion_cells(confusion, is_masked=False), *observation.people.errors]
     return {
         "metrics": {name: finite(value) for name, value in observation.result.metrics.items()},
         "smallest_class": int(min(filter(None, classes), default=0)),

@@ -20,13 +20,13 @@ from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import Request
 from fl.protocol.tags import Tag, with_tag
 from fl.queries import Readiness
-from fl.queries.suppression import _counting_people, _People, suppress_evaluation, suppress_sums
+from fl.queries.suppression import People, counting_people, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import late_imports
 from fl.tasks.data import batches, holdout_marks
 from fl.tasks.data._loading import loaders, uncounted
-from fl.tasks.data.class_counts import _classes_and_people, count_classes
+from fl.tasks.data.class_counts import classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface._trainer import Feature, Trainer, features_of, privacy_feature
 from fl.tasks.interface.hooks import TrainingHook
@@ -130,7 +130,7 @@ def _ping(job: WorkerJob, operation: operations.Ping) -> Result:
     if operation.with_max_clip:
         report[MAX_CLIP] = job.policy.secagg.max_clip
     if operation.with_intervals:
-        report[operations._INTERVALS] = request_checks._intervals_refusal(job)
+        report[operations._INTERVALS] = request_checks.intervals_refusal(job)
     return Result(report=report)
 
 
@@ -142,10 +142,10 @@ def _check_data(job: WorkerJob, with_counts: bool) -> Result:
     report = check.answer(job.task, site, job.policy.data)
     if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
-    if min_cell := analysis_checks._output_control(job):
+    if min_cell := analysis_checks.output_control(job):
         report[operations.OUTPUT_CONTROL] = min_cell
     may_read = not (report["refused"] or request_checks.hides_records(job))
-    refusal, withheld_columns = analysis_checks._preview(job, may_read=may_read)
+    refusal, withheld_columns = analysis_checks.preview(job, may_read=may_read)
     if withheld_columns:
         report[operations.WITHHELD_SUBGROUPS] = withheld_columns
     if refusal:  # not among ``unreadable``, because statistics remain possible
@@ -173,7 +173,7 @@ def _count_classes(job: WorkerJob, operation: operations.CountClasses, trainer: 
     else:
         rows = trainer.stated_count(job.site) or 0
         minimums.check(job, "training", rows)
-        sums = {pooled.OUTPUTS: float(num_classes), pooled._KNOWS_OUTPUTS: float(num_classes > 0)}
+        sums = {pooled.OUTPUTS: float(num_classes), pooled.KNOWS_OUTPUTS: float(num_classes > 0)}
         weight = 1
     if not job.is_masked:
         return Result(num_examples=weight, sums=sums, rows=rows)
@@ -186,8 +186,8 @@ def _class_sums(job: WorkerJob, *, only_number: bool = False) -> tuple[int, dict
     minimums.check(job, "training", num_examples)
     if only_number:  # no count leaves, so none is suppressed
         return num_examples, {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / num_examples}
-    identified = _classes_and_people(job.task, job.site, "training")
-    people = _People(classes=_people.count(*identified).tolist()) if identified else None
+    identified = classes_and_people(job.task, job.site, "training")
+    people = People(classes=_people.count(*identified).tolist()) if identified else None
     return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
 
 
@@ -215,7 +215,7 @@ def _allowed_evaluation(job: WorkerJob) -> tuple[EvaluationResult, str]:
             public=True,
         )
     is_personalised = isinstance(job.operation, operations.EvaluatePersonalised)
-    with _counting_people(job.task, job.site) as people:
+    with counting_people(job.task, job.site) as people:
         evaluated = evaluate(
             job.task, {} if is_personalised else job.model, job.site, training, personalised=is_personalised
         )

@@ -70,7 +70,7 @@ class Contribution:
         """Return the tally and the numbers to conceal, given whether the site contributes to each group."""
         job = self._job
         assert job.secure
-        cipher = AESGCM(job.secure._derive_key(job.site.id, b"fedfleet contribution"))
+        cipher = AESGCM(job.secure.derive_key(job.site.id, b"fedfleet contribution"))
         opening = opening_of(job.request)
         opened = set(opening.get(contributors.PARTS, ()))
         counted = _decrypt(cipher, opening.get(contributors.TOKENS, {}).get(job.site.id, ""))

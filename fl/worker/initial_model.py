@@ -186,4 +186,4 @@ def _digests(arrays: Arrays) -> dict[str, bytes]:
 def _own_key(job: WorkerJob) -> bytes:
     if job.secure is None:
         raise ConfigError(request_checks.NO_KEYS, public=True, code="no_secagg_keys")
-    return job.secure._derive_key(job.site.id, f"fedfleet comparison in {job.run}".encode())
+    return job.secure.derive_key(job.site.id, f"fedfleet comparison in {job.run}".encode())

@@ -65,7 +65,7 @@ class SecureSite:
         """The path of the secure aggregation ledger."""
         return self.directory / LEDGER
 
-    def _derive_key(self, site: str, purpose: bytes) -> bytes:
+    def derive_key(self, site: str, purpose: bytes) -> bytes:
         """Derive the key that encrypts one kind of this site's stored secrets from its identity key."""
         secret = read_identity(self.directory / IDENTITY, site).key.private_bytes_raw()
         return HKDF(algorithm=SHA256(), length=32, salt=None, info=purpose).derive(secret)
@@ -179,7 +179,7 @@ def answer_securely(
             write_vector=write_vector,
         )
 
-    state_key = secure._derive_key(site, b"fedfleet sealed session")
+    state_key = secure.derive_key(site, b"fedfleet sealed session")
     reply, session = answer(files, payload, sealed=sealed, state_key=state_key, model=model)
     _remember(memory, reply, session, request_digest)
     if reply.receipt:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fl import disclosure
-from fl.arrays import Arrays, Layout, _shared_vector, vector_of
+from fl.arrays import Arrays, Layout, shared_vector, vector_of
 from fl.causes import DECLINED
 from fl.config import to_dict
 from fl.data import data_warnings
@@ -76,7 +76,7 @@ if TYPE_CHECKING:
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
 
-_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings._RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
+_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings.RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
 """These depend on no record, so they leave the site also when the others may not."""
 
 
@@ -207,7 +207,7 @@ class Worker:
 
         with (
             use_site(job.private.site if job.private else job.site),
-            disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
+            disclosure.adding_locations(is_allowed=not request_checks.hides_records(job)),
         ):
             exact = kept.result(job, compute) if kept else compute(job)
         request_checks.check_result(job, rule, exact)
@@ -250,7 +250,7 @@ class Worker:
             return result
         assert result.arrays is not None
         if job.is_masked:
-            vector_P = _shared_vector(result.arrays)
+            vector_P = shared_vector(result.arrays)
             if result.effort != 1:  # so that a site that took more steps than the others does not dominate the sum
                 vector_P = vector_P / np.float32(math.sqrt(result.effort))
             return dataclasses.replace(result, vector_P=vector_P, arrays=None)
@@ -323,14 +323,14 @@ class Worker:
         from fl.worker._kept_update import KeptUpdate  # imports cryptography, which other runs do not need
 
         assert job.secure
-        return KeptUpdate(self.store, offer, job.secure._derive_key(self.site.id, b"fedfleet kept update"))
+        return KeptUpdate(self.store, offer, job.secure.derive_key(self.site.id, b"fedfleet kept update"))
 
     def failure_of(self, request: Request, err: Exception, job: WorkerJob | None) -> Failure:
         """Return an error in the form that may leave the site. A rehearsal overrides this to raise it."""
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
-            reason = disclosure._with_location(reason, err)
+            reason = disclosure.with_location(reason, err)
         cause = refusal_cause(err) or disclosure.public_cause(err)
         failure = Failure(code=OTHER_BASE if isinstance(err, BaseMismatchError) else code, reason=reason, cause=cause)
         if privacy_terms(request) is None:

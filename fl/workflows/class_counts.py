@@ -71,7 +71,7 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
             key="training.class_weights",
         )
     sums = dict(total.sums)
-    weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_of_script else total.num_examples
+    weight = round(sums.pop(pooled.KNOWS_OUTPUTS, 0)) if is_of_script else total.num_examples
     num_classes = round(sums.get(pooled.OUTPUTS, 0) / max(1, weight))
     counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
     if is_balanced:

@@ -152,7 +152,7 @@ class BatchedCohort:
             engine.exchange.warn(f"{errors[0].public}; {COUNTS_AS_ZERO}")
         for warning in warnings:
             is_sent = has_tag(warning.public or "", Tag.NO_ACCURACY)
-            is_sent |= warning.public == data_warnings._RESTARTS_KEEP
+            is_sent |= warning.public == data_warnings.RESTARTS_KEEP
             (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
         total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)

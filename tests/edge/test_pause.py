@@ -4,7 +4,7 @@ import pytest
 
 from edge import egress
 from edge.egress import _pause, _withheld
-from edge.egress.entries import _record_withheld
+from edge.egress.entries import record_withheld
 from fl.protocol.release import Release
 from tests.support import owner_console
 from tests.support.approvals import POLICY, a_request
@@ -74,7 +74,7 @@ def test_a_rejection_warns_once_of_a_masked_update_in_an_open_sum(owner, release
     for release in releases:
         permit = reply(owner.home, release)
     if is_last_unsent:
-        _record_withheld(owner.home, permit.request, "unsent", "a reason", study_id=permit.study_id)
+        record_withheld(owner.home, permit.request, "unsent", "a reason", study_id=permit.study_id)
     decide(owner.home, "reject")
     _pause.pause(owner.home)
     assert "".join(_withheld.notices(owner.home, permit.study_id)).count(SUMMED) == count

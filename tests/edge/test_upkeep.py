@@ -113,10 +113,10 @@ def test_the_owner_is_warned_before_the_clusters_ca_expires_unless_it_has_a_succ
 def test_a_secure_aggregation_ledger_of_any_age_fits_into_a_pod_and_returns(tmp_path):
     site, pod, file = tmp_path / "site", tmp_path / "pod", tmp_path / "file"
     site.mkdir()
-    assert secagg_files._volume_mib(site) == 16
+    assert secagg_files.volume_mib(site) == 16
     ledger = bytes(20 * 2**20)
     (site / "ledger.json").write_bytes(ledger)
-    assert secagg_files._volume_mib(site) == 16 + 2 * 20
+    assert secagg_files.volume_mib(site) == 16 + 2 * 20
     secagg_files.pack(site, file)
     before = secagg_files.unpack(file, pod)
     (pod / "ledger.json").write_bytes(ledger + b"run")

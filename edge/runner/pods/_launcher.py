@@ -78,7 +78,7 @@ class Launcher:
             dataset=workload.access.dataset if workload.dataset_path else "",
             model_dirs=workload.access.model_dirs,
             wheelhouse=self.wheelhouse,
-            home_mib=secagg_files._volume_mib(Home(self.home).secagg),
+            home_mib=secagg_files.volume_mib(Home(self.home).secagg),
         )
         manifest = spec.pod(config, parameters, self.owner)
         is_sized = kind is Kind.FULL and requests != self.config.requests

@@ -56,7 +56,7 @@ class Monitor:
             return ""
         awaited = self.shortages.awaited(problem, kind)
         self.show_wait(awaited)
-        return awaited if task.step.awaits_room and self._config._waits_for_room else ""
+        return awaited if task.step.awaits_room and self._config.waits_for_room else ""
 
     def show_wait(self, awaited: str) -> None:
         """Have the site report what the current task waits for, if anything."""
@@ -97,7 +97,7 @@ class Monitor:
             try:
                 return call()
             except BusyError as err:
-                awaited = self._note_problem(task, kind, failures._of_quota(err))
+                awaited = self._note_problem(task, kind, failures.of_quota(err))
                 waited_s = time.monotonic() - task.began
                 if waited_s > within_s and awaited:
                     raise NoRoomError(awaited, err.message) from err

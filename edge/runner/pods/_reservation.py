@@ -87,7 +87,7 @@ class Reservation:
         try:
             self._follow(self._task)
         except BusyError as err:
-            self._note_problem(failures._of_quota(err))
+            self._note_problem(failures.of_quota(err))
         except UnreachableError:
             return
         except FLError:  # the run's next task fails with this error

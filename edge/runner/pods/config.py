@@ -187,7 +187,7 @@ class PodConfig:
         return 0.0 if self.has_gpu else DEFAULT_IDLE_S
 
     @property
-    def _waits_for_room(self) -> bool:
+    def waits_for_room(self) -> bool:
         """The chart always writes ``start_within_s``, so its default counts as unset."""
         if self.wait_for_room is not None:
             return self.wait_for_room

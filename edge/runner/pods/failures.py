@@ -119,7 +119,8 @@ def describe_wait(pod: Mapping[str, Any] | None) -> PodProblem:
     return PodProblem("it was still being created" if "waiting" in names or not names else "it did not call the runner")
 
 
-def _of_quota(refusal: BusyError) -> PodProblem:
+def of_quota(refusal: BusyError) -> PodProblem:
+    """Return the problem of a pod that the namespace's quota has refused."""
     return PodProblem("its pod exceeds the quota", refusal.message, is_waiting=True)
 
 

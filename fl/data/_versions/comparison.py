@@ -57,7 +57,7 @@ def is_small_change(
     return False
 
 
-class _People:
+class People:
     """A table's rows, grouped by person. It borrows the other version's ID column if it has declared none."""
 
     def __init__(self, table: TableDigests, other: TableDigests) -> None:
@@ -84,8 +84,8 @@ class _Comparison:
     def __init__(
         self, old: TableDigests, new: TableDigests, offered: Collection[str], beat: Callable[[], None]
     ) -> None:
-        self._old = _People(old, new)
-        self._new = _People(new, old)
+        self._old = People(old, new)
+        self._new = People(new, old)
         self._offered = offered
         self._beat = beat
         self._has_ids = bool(self._old.id_columns and self._new.id_columns)

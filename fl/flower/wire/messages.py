@@ -265,7 +265,7 @@ def config_record(message_id: str, contents: Mapping[str, bytes], name: str) -> 
         return None
 
 
-def _metric_record(message_id: str, contents: Mapping[str, bytes], name: str) -> MetricRecord:
+def metric_record(message_id: str, contents: Mapping[str, bytes], name: str) -> MetricRecord:
     """As ``config_record``, for a ``MetricRecord``; empty if there is none."""
     try:
         return MetricRecord.inflate(_record_content(message_id, contents, name))

@@ -108,7 +108,7 @@ class ScriptTrainer(Trainer):
             return description.trained
         orders.check_model(arrays, description)
         if description.has_keep:
-            data_warnings.warn(data_warnings._RESTARTS_KEEP, public=data_warnings._RESTARTS_KEEP)
+            data_warnings.warn(data_warnings.RESTARTS_KEEP, public=data_warnings.RESTARTS_KEEP)
         trained = set(description.trained)
         return tuple(name for name in arrays if name in trained)
 

@@ -66,7 +66,7 @@ def count(task: DataSource, dataset: Dataset[Any], *, ignored: int | None = None
     return tuple(np.bincount(targets_N, minlength=classes).tolist())
 
 
-def _classes_and_people(task: Any, site: Site, *parts: Part) -> tuple[I64, npt.NDArray[Any]] | None:
+def classes_and_people(task: Any, site: Site, *parts: Part) -> tuple[I64, npt.NDArray[Any]] | None:
     """Return the class and the person of each example, if the owner's ``data.min_cell`` counts people."""
     classes, people = [], []
     for part in parts:

@@ -107,7 +107,7 @@ def _numbers(column: Any, name: object) -> F64:
 
 def survey(task: DataSource, site: Site) -> Survey:
     """Survey a site's class labels, if each example has one; this works for any task."""
-    from fl.tasks.data.class_counts import _classes_and_people, count
+    from fl.tasks.data.class_counts import classes_and_people, count
 
     rows, counts, refused = 0, np.zeros(0, np.int64), []
     for purpose in ("training", "evaluation"):
@@ -134,7 +134,7 @@ def survey(task: DataSource, site: Site) -> Survey:
     classes_N = np.repeat(np.arange(len(counts)), counts).astype(float)
     if site.access.is_lenient:
         classes_N = np.append(classes_N, np.full(rows - len(classes_N), np.nan))
-    elif identified := _classes_and_people(task, site, "training", "evaluation"):
+    elif identified := classes_and_people(task, site, "training", "evaluation"):
         groups_N = np.unique(identified[1], return_inverse=True)[1]
         return Survey(rows=rows, columns=(column,), values={CLASS: identified[0].astype(float)}, groups=groups_N)
     return Survey(rows=rows, columns=(column,), values={CLASS: classes_N})

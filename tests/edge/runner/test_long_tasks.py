@@ -132,7 +132,7 @@ def test_an_apps_error_names_its_innermost_own_line_if_the_policy_allows(site, t
 def test_generated_code_is_not_named_and_a_location_is_no_row_number(site):
     reason = site.ask(app_of("exec(compile('1 / 0', __file__ + '.Ida', 'exec'))")).error.reason
     assert reason.endswith(f" (at probe_app.py:{len(HEAD.splitlines()) + 1})")
-    assert disclosure._without_row_numbers("(at example.py:7)") == "(at example.py:7)"
+    assert disclosure.without_row_numbers("(at example.py:7)") == "(at example.py:7)"
 
 
 ECG = """\

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from fl.arrays import ArrayFile, Layout, _shared_vector, write_arrays
+from fl.arrays import ArrayFile, Layout, shared_vector, write_arrays
 from fl.flower import files
 from fl.flower._model_names import ModelNames
 from fl.flower.wire.messages import file_named, with_file
@@ -76,7 +76,7 @@ def test_a_damaged_model_keeps_the_digest_of_the_journal(tmp_path):
 def test_a_masked_vector_is_uploaded_under_a_digest_that_the_link_knows(tmp_path, session, link):
     vector = np.arange(100, dtype="<u4")
     with files.use_blob_store(files.SiteBlobStore(tmp_path / "model", tmp_path / "reply")):
-        written = files._vector_writer()([vector[:30], vector[30:]], session)
+        written = files.vector_writer()([vector[:30], vector[30:]], session)
         digest, _ = files.write_attachment(Reply(site="a", request=REQUEST, vector=written), algorithm=link)
     assert (tmp_path / "reply").read_bytes() == vector.tobytes()
     is_blake3 = session == link == "blake3"
@@ -85,7 +85,7 @@ def test_a_masked_vector_is_uploaded_under_a_digest_that_the_link_knows(tmp_path
 
 def test_the_beginning_of_a_refused_vector_is_deleted(tmp_path):
     with files.use_blob_store(files.SiteBlobStore(tmp_path / "model", tmp_path / "reply")):
-        assert isinstance(files._vector_writer()([np.arange(9, dtype="<u4")], "sha256"), VectorFile)
+        assert isinstance(files.vector_writer()([np.arange(9, dtype="<u4")], "sha256"), VectorFile)
         assert files.write_attachment(Reply(site="a", request=REQUEST)) == ("", "")
     assert not list(tmp_path.iterdir())
 
@@ -93,7 +93,7 @@ def test_the_beginning_of_a_refused_vector_is_deleted(tmp_path):
 def test_arrays_share_their_vector_only_if_they_are_all_of_it_in_order():
     vector = np.arange(10, dtype=np.float32).copy()
     arrays = Layout((("a", (2, 2)), ("marker", (0,)), ("b", (6,)))).split(vector)
-    assert _shared_vector(arrays) is vector
+    assert shared_vector(arrays) is vector
     for other in (
         dict(reversed(arrays.items())),
         {"a": arrays["a"]},
@@ -101,4 +101,4 @@ def test_arrays_share_their_vector_only_if_they_are_all_of_it_in_order():
         arrays | {"b": arrays["b"] + 1},
         arrays | {"c": np.ones(1, np.float32)},
     ):
-        assert _shared_vector(other).tolist() == [value for array in other.values() for value in array.ravel()]
+        assert shared_vector(other).tolist() == [value for array in other.values() for value in array.ravel()]

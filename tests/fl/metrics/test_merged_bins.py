@@ -14,7 +14,7 @@ from sklearn.metrics import average_precision_score, brier_score_loss, roc_auc_s
 
 from fl.metrics import _examples, _influence, merged_bins, pooled
 from fl.queries.placements import MeanPlacements
-from fl.queries.suppression import _People, suppress_sums
+from fl.queries.suppression import People, suppress_sums
 from fl.workflows import _intervals
 
 MIN_CELL = 5
@@ -168,7 +168,7 @@ def test_a_metric_that_keeps_its_name_is_within_the_tolerance(positives):
 def test_a_minimum_of_people_can_move_any_number_of_examples():
     ((labels, scores),) = Case(1, 5000, 5000).draw(np.random.default_rng(1))
     assert "auroc" in pooled.values(["auroc"], evaluate(labels, scores, ["auroc"])[1])
-    people = _People(shares={"of1": np.full(2048, 2**40), "not1": np.full(2048, 2**40)})
+    people = People(shares={"of1": np.full(2048, 2**40), "not1": np.full(2048, 2**40)})
     assert "auroc_approx" in pooled.values(["auroc"], evaluate(labels, scores, ["auroc"], people)[1])
 
 

@@ -35,10 +35,10 @@ def reason_of(tmp_path, monkeypatch):
         directory = unpack(source, tmp_path)
         with pytest.raises(TaskError) as caught:
             plugins.import_module("heart.task:Task", "task", directory / "src", TaskError)
-        with disclosure._running_app(directory):
+        with disclosure.running_app(directory):
             assert "Ida" not in disclosure.public(caught.value.__cause__)  # as a Flower app raises it
             private = disclosure.public(caught.value)
-            reason = disclosure._with_location(private, caught.value)
+            reason = disclosure.with_location(private, caught.value)
         assert re.fullmatch(r"TaskError: see the site's log, error code \w{8}", private)
         return reason.replace(private.removeprefix("TaskError"), "")
 

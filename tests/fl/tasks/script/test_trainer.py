@@ -47,7 +47,7 @@ class ScriptSite:
     def ask(self, operation, arrays=None, *, number=0, attempt=1):
         state = StateRef(run="run", round=number - 1, attempt=min(1, number - 1)) if number else None
         request = operation.request(round=number, attempt=attempt, seed=number)
-        with kept.placed(self.place), disclosure._running_app(self.directory):
+        with kept.placed(self.place), disclosure.running_app(self.directory):
             return self.worker.answer(request, arrays, state=state)
 
     def run(self, num_rounds=3, *, repeats=False):
