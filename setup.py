@@ -8,7 +8,7 @@ from setuptools.command.build_py import build_py
 
 
 class BuildWithFolders(build_py):
-    """Copies the charts and examples to the directory in which ``fl.system.resources`` finds them."""
+    """Copies the charts and examples to the directory in which ``fl.system.installation.resources`` finds them."""
 
     def run(self) -> None:
         """Build, then copy the directories. An editable install uses those in the repository."""

@@ -27,7 +27,7 @@ from lifelines import KaplanMeierFitter
 import fl
 from benchmarks.support.report import Row, main
 from fl.journal import events
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from server.local import FederationConfig, LocalFederation
 from server.local.shards import ShardsConfig, site_names
 

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row, Sample, main
-from fl.commands._init_script import copy_module
+from fl.commands.init_script import copy_module
 from fl.journal.event_log import load_state, read
 from fl.journal.events import RoundCommitted
 from tests.support.policies import OPEN, UNCONFINED, opened

@@ -36,7 +36,7 @@ from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.port import Request
 from fl.protocol.release import Release
 from fl.protocol.study import Study
-from fl.system.hash_chain import FULL, encode_line
+from fl.system.files.hash_chain import FULL, encode_line
 
 TARGET_MS = 10.0
 COLUMNS = ("age", "sex", "weight", "pressure", "cholesterol", "glucose", "smoker", "outcome")

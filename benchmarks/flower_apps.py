@@ -36,7 +36,7 @@ from fl.journal import events
 from fl.journal.app_run import DEFAULT_REPLAY_LIMIT_BYTES, REPLAY, AppRun
 from fl.journal.event_log import Journal, load_state, read
 from fl.journal.state import Record
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 from server.client import Client
 
 APP = Path(__file__).parents[1] / "examples" / "flower_app"

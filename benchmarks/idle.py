@@ -30,8 +30,8 @@ from benchmarks.support.report import Row, main
 from fl.journal import events
 from fl.journal.event_log import read
 from fl.runfile import RunConfig
-from fl.system.ports import free_port
-from fl.system.processes import Group
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import Group
 
 FL = [sys.executable, "-m", "fl.cli"]
 SITES = ("site-1", "site-2", "site-3")

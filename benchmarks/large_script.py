@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.support.report import Row, main
-from fl.commands._init_script import copy_module
+from fl.commands.init_script import copy_module
 from fl.journal.event_log import load_state
 from tests.support.real_centre import RealCentre
 

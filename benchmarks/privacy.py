@@ -37,8 +37,8 @@ from fl.secagg.profiles import AES_SUITE
 from fl.tasks import Site, Task
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
-from fl.tasks.per_example._model import trainable_names
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.model import trainable_names
+from fl.tasks.per_example.records import Records
 from fl.tasks.per_example.sums import CLIP_NORM, clipped_sum
 from simulations import simulate
 from tests.support import peers

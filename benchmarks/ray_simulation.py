@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row, main
-from fl.system.portable import allowed_cpus, pin_to_cpus
+from fl.system.machine.portable import allowed_cpus, pin_to_cpus
 from tests.support import ray_cluster
 from tests.support.ray_cluster import ADDRESS, ROOT, Cluster
 

@@ -36,7 +36,7 @@ from fl.policy.site_tables import ServingPolicy
 from fl.predict.manifest import Input
 from fl.serving import directory
 from fl.serving.release import Limits, Release
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 from tests.support import peers
 from tests.support.artifacts import tabular_artifact
 from tests.support.model_server import add_version, request, until

@@ -28,19 +28,19 @@ from edge.fleet.config.site_config import Site
 from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
-from fl._notify.site_settings import NotifySettings
 from fl.causes import Cause
 from fl.commands import tree
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
-from fl.config._bounds import field_ranges
-from fl.config._fields import default_of, is_required
-from fl.config._project.script import Command
+from fl.config.bounds import field_ranges
+from fl.config.fields import default_of, is_required
 from fl.errors import FLError
 from fl.journal.events import KINDS
+from fl.notify.site_settings import NotifySettings
 from fl.policy.loader import Policy
+from fl.projects.script import Command
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
-from fl.runfile._defaults import Default
+from fl.runfile.marked_defaults import Default
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from fl.tasks.builtin.tabular_data import TableOptions

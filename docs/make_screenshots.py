@@ -30,7 +30,7 @@ from sqlalchemy import update  # noqa: E402
 
 from edge._console import users  # noqa: E402
 from fl import console  # noqa: E402
-from fl.system.processes import Group  # noqa: E402
+from fl.system.processes.supervision import Group  # noqa: E402
 from server import web  # noqa: E402
 from server.store.tables import Site  # noqa: E402
 from tests.support import console_seeds, control_planes, history_seeds, seeded_details, seeds  # noqa: E402

@@ -1,5 +1,5 @@
 """Site software: the link, the SuperNode and the runner, the site's keys and policy, and fleet rollouts."""
 
-from fl.system import _user_packages
+from fl.system import user_packages
 
-_user_packages.extend_path(__name__, __path__)
+user_packages.extend_path(__name__, __path__)

@@ -8,10 +8,10 @@ from typing import Any
 
 from edge.runner.site_state import StoredRun
 from fl.console import Table
-from fl.metrics._estimates import FRACTIONS
-from fl.queries._baseline import SiteComparison
-from fl.report._evidence import figures, sentences, tables
+from fl.metrics.estimates import FRACTIONS
+from fl.queries.baseline_comparison import SiteComparison
 from fl.report.analysis.analysis_charts import RowPlot
+from fl.report.evidence import figures, sentences, tables
 from fl.system.text import counted
 from fl.tasks.interface.state import SiteState
 

@@ -15,9 +15,8 @@ from fl.config.toml import MAX_BYTES, decode_text, parse_toml
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.signatures import PINNED, signature_path
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 _SIGNED = (Path("policy.toml"), Path("datasets.toml"))
 _HEX_DIGITS = {str(signature_path(path)): 128 for path in _SIGNED} | {str(PINNED): 64}

@@ -21,11 +21,11 @@ from edge.egress import _pause, ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from fl.causes import Cause
-from fl.config._project import manifest, script
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
+from fl.projects import manifest, script
 from fl.protocol.approval import MAX_PROBE_INTERVAL_S
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection

@@ -61,12 +61,12 @@ from typing import Annotated, Literal
 
 from edge._shell import join_command
 from fl.config import check_range, check_site_name, load, read_toml
-from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
-from fl.config._project.script import check_environment_name
+from fl.config.bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
-from fl.system import state_directory
-from fl.system._loopback import is_loopback
+from fl.projects.script import check_environment_name
+from fl.system.files import state_directory
+from fl.system.network.loopback import is_loopback
 
 TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
@@ -327,7 +327,7 @@ class SiteFile:
     def __post_init__(self) -> None:
         check_site_name(self.id)
         if self.notify:
-            from fl._notify import site_settings  # costs memory in each process, so only if it is used
+            from fl.notify import site_settings  # costs memory in each process, so only if it is used
 
             site_settings.parse(self.notify)
         check_bounds(self)

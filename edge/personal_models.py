@@ -18,14 +18,14 @@ from fl.arrays import Arrays, Layout, flat_blocks, write_arrays
 from fl.config.names import printable
 from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import options
-from fl.system.extras import require
 from fl.system.files import check_exists
+from fl.system.installation.extras import require
 from fl.tasks import Site, Task, registry
 from fl.tasks.interface.state import SiteState
 from fl.tasks.personalisation.description import Description, read_description
 from fl.tasks.personalisation.site import RESULT, stored_model
 from fl.tasks.trainer.loop import EvaluationResult, evaluate_at_site
-from fl.tasks.weights import _sent_base
+from fl.tasks.weights import sent_base
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class PersonalModel:
             )
         check_exists(code)
         if self.home:
-            table = _sent_base.relocated(table, self.home._bases)
+            table = sent_base.relocated(table, self.home._bases)
         return registry.create(table["name"], options(table), search_path=code.resolve() if code else None)
 
     def evaluate(self, code: Path | None) -> EvaluationResult:
@@ -138,7 +138,7 @@ class PersonalModel:
     def _export_onnx(self, arrays: Arrays, out: Path, code: Path | None) -> None:
         task, description = self.task(code), self.description()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
-        from fl.tasks.builtin._site_statistics import with_site_statistics
+        from fl.tasks.builtin.site_statistics import with_site_statistics
         from fl.tasks.export.torch_model import export_task
 
         task = with_site_statistics(task, self._site)

@@ -8,9 +8,9 @@ import functools
 from collections.abc import Mapping
 from pathlib import Path
 
-from fl.config._project import manifest
 from fl.errors import ConfigError
 from fl.flower.records import RunFileJob
+from fl.projects import manifest
 from fl.protocol.study import Study
 
 
@@ -69,13 +69,13 @@ class Asked:
 @functools.lru_cache(maxsize=2)
 def asked_by(bundle: bytes, *, is_run_file: bool) -> Asked:
     """Read a bundle's manifest, or a Flower app's settings. Flower runs an app with invalid ones too."""
-    from fl.flower import _app_settings, signing  # task processes do not need them
+    from fl.flower import app_settings, signing  # task processes do not need them
 
     with contextlib.suppress(ConfigError, ValueError):
         files = signing.read_bundle(bundle)
         if not is_run_file:
             project = signing.project_of(files)
-            return Asked(_app_settings.work_directory(project), _app_settings.network(project))
+            return Asked(app_settings.work_directory(project), app_settings.network(project))
         if described := manifest.of_files(files):
             return Asked(described.work_directory, described.network)
     return Asked()

@@ -15,9 +15,10 @@ import secrets
 
 from edge.home import Home, SiteFile
 from fl.data.column_mapping import SiteTask
-from fl.system import fork_server, processes, state_directory, task_variables
-from fl.system.files import write_atomic
-from fl.system.processes import Group, Restart
+from fl.system.current_task import task_variables
+from fl.system.files import state_directory, write_atomic
+from fl.system.processes import fork_server, supervision
+from fl.system.processes.supervision import Group, Restart
 
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
@@ -62,7 +63,7 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
     """
     write_atomic(home.executor_secret, secrets.token_bytes(32), mode=0o600)
     argv = [
-        processes.program("flower-supernode"),
+        supervision.program("flower-supernode"),
         *("--superlink", f"{HOST}:{link_port}"),
         *("--root-certificates", str(home.local_ca)),
         *("--auth-supernode-private-key", str(home.node_key)),
@@ -89,7 +90,7 @@ def _answers(port: int, timeout_s: float) -> bool:
 
 def environment(home: Home, site: SiteFile) -> dict[str, str]:
     """Return the environment variables of the site's processes."""
-    return processes.environment(
+    return supervision.environment(
         home=home.path / "flower", threads=site.threads, extra=state_directory.environment(home.path)
     )
 

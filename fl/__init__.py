@@ -4,7 +4,7 @@ The names in ``__all__`` are the public API (docs/reference/python-api.md). Each
 ``import fl`` stays fast. ARCHITECTURE.md describes the packages.
 """
 
-from fl.system import _user_packages  # noqa: F401  # records sys.path
+from fl.system import user_packages  # noqa: F401  # records sys.path
 
 __version__ = "0.5.0"
 
@@ -43,7 +43,7 @@ _EXPORTS = {
     "load_state": "fl.journal.event_log",
     "partition": "fl.tasks.shards",
     "read_journal": "fl.journal.event_log:read",
-    "report_progress": "fl.system._task_progress",
+    "report_progress": "fl.system.current_task.task_progress",
     "simulate": "fl.simulation",
     "simulate_app": "fl.simulation",
 }

@@ -19,7 +19,7 @@ from fl.simulation import compare_baselines as compare_baselines
 from fl.simulation import simulate as simulate
 from fl.simulation import simulate_app as simulate_app
 from fl.strategies import Strategy as Strategy
-from fl.system._task_progress import report_progress as report_progress
+from fl.system.current_task.task_progress import report_progress as report_progress
 from fl.tasks import Input as Input
 from fl.tasks import ServingModule as ServingModule
 from fl.tasks import Site as Site

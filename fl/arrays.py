@@ -31,10 +31,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import JournalError
-from fl.system._file_errors import writing
-from fl.system._handles import WRITEBACK_BYTES, Closing, start_writeback
-from fl.system.digests import DIGESTS, Algorithm, Digest, FollowingHasher
 from fl.system.files import sync_directory
+from fl.system.files.digests import DIGESTS, Algorithm, Digest, FollowingHasher
+from fl.system.files.file_errors import writing
+from fl.system.handles import WRITEBACK_BYTES, Closing, start_writeback
 
 F32 = npt.NDArray[np.float32]
 F64 = npt.NDArray[np.float64]
@@ -291,7 +291,7 @@ class ArrayWriter:
         layout: Names and shapes of the arrays.
         metadata: String metadata for the header.
         durable: Whether to fsync the file and its directory.
-        algorithm: Digest algorithm; see ``fl.system.digests``.
+        algorithm: Digest algorithm; see ``fl.system.files.digests``.
         dtype: A key of ``ITEM_BYTES``. Data of any dtype except ``F32`` must be passed as bytes.
         second_digest: Also receives the file's bytes.
 

@@ -26,7 +26,7 @@ class Cause(enum.StrEnum):
     TRAINING_WINDOW = enum.auto()
     DISK_FULL = enum.auto()
     NO_ROOM = enum.auto()
-    """The task's pod waits for something that others use; see ``fl.protocol._room``."""
+    """The task's pod waits for something that others use; see ``fl.protocol.pod_room``."""
     RANGES = enum.auto()
     """The policy refuses the clipping ranges of secure aggregation."""
     FAULT = enum.auto()

@@ -10,9 +10,9 @@ import click
 
 from fl import console
 from fl.commands import tree
-from fl.config._spelling import british
+from fl.config.spelling import british
 from fl.errors import FLError, InputError, StorageError
-from fl.system import _command_line
+from fl.system.current_task import command_line
 
 # Disable Flower's telemetry and update check, in this process and in its children.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -25,7 +25,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the command and exit with its status."""
     if arguments is None:
         arguments = sys.argv[1:]
-    with _command_line.hidden():  # many commands import a task, which may parse the arguments as its own
+    with command_line.hidden():  # many commands import a task, which may parse the arguments as its own
         sys.exit(run(arguments))
 
 

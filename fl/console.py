@@ -21,7 +21,7 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from fl.errors import FLError, RunError
-from fl.system._json_types import to_json_types
+from fl.system.json_types import to_json_types
 
 out = Console(highlight=False, emoji=False)
 err = Console(stderr=True, highlight=False, emoji=False)

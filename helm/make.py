@@ -2,7 +2,7 @@
 
 The outputs are ``values.yaml`` (defaults with descriptions), ``values.schema.json`` (which Helm validates against) and
 the page in ``docs/reference``. Shared templates are copied from ``helm/common``, and monitoring files from
-``server/monitoring``. The kinds of analysis come from ``fl.config._task_specs``.
+``server/monitoring``. The kinds of analysis come from ``fl.config.task_specs``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from fl.config._task_specs import ANALYSIS_KINDS
+from fl.config.task_specs import ANALYSIS_KINDS
 
 HELM = Path(__file__).resolve().parent
 ROOT = HELM.parent

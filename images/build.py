@@ -18,8 +18,8 @@ from edge.fleet._images import builder, engines
 from edge.fleet._images.recipe import Recipe, select_base
 from fl import __version__
 from fl.errors import FLError, ProcessError
-from fl.system._cache import cache_directory
 from fl.system.files import write_atomic
+from fl.system.installation.cache import cache_directory
 
 
 def say(text: str) -> None:

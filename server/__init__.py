@@ -1,5 +1,5 @@
 """The centre of a federation: the gateway that sites connect to, the scheduler, the API and the dashboard."""
 
-from fl.system import _user_packages
+from fl.system import user_packages
 
-_user_packages.extend_path(__name__, __path__)
+user_packages.extend_path(__name__, __path__)

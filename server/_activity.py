@@ -8,9 +8,9 @@ import json
 from collections.abc import Iterable
 from pathlib import Path
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.errors import StorageError
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.system.files import write_atomic
 
 FILE = "activity.json"
@@ -42,7 +42,7 @@ class SiteRequest:
     busy_with: int = 0
     """For a queued request: the run that has the site; 0 if that is unknown."""
     waits_for: str = ""
-    """For a request that is queued in the site's cluster instead: a key of ``fl.protocol._room.AWAITED``."""
+    """For a request that is queued in the site's cluster instead: a key of ``fl.protocol.pod_room.AWAITED``."""
 
 
 def save(root: Path, requests: Iterable[SiteRequest], now_s: float) -> None:

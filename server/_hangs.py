@@ -12,8 +12,8 @@ import json
 import time
 
 from fl.errors import FLError
-from fl.system._hangs import SHOWN_FOR_S, Hang
 from fl.system.files import write_atomic
+from fl.system.processes.hangs import SHOWN_FOR_S, Hang
 from server.home import Home
 
 DIRECTORY = "hangs"

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 from fl import config as configs
 from fl.errors import ConfigError, UnreachableError
 from fl.system.files import write_atomic
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 from server.settings.server import ServerConfig
 from server.store.migrations import settings as stored_settings
 

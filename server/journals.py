@@ -10,21 +10,22 @@ from typing import Any
 
 from fl import console
 from fl.aggregation.private import check_deployed
-from fl.aggregation.suspension import waiting_for
+from fl.aggregation.waiting.suspension import waiting_for
 from fl.config import unknown
-from fl.config._task_names import check_task_name, hidden_task_warning
 from fl.errors import ConfigError, JournalError
 from fl.journal import stored_paths
 from fl.journal.event_log import Journal, load_config, load_state
+from fl.projects.task_names import check_task_name, hidden_task_warning
 from fl.report.condition import condition_of
 from fl.report.result import read_result
 from fl.report.summary import summarise
-from fl.runfile import RunConfig, _site_minimum, _tables, options
+from fl.runfile import RunConfig, options, raw_tables
 from fl.runfile.masking import with_default_masking
+from fl.runfile.rules import site_minimum
 from fl.system.files import storage_error, timestamped_path
 from fl.tasks import hub, registry
-from fl.tasks.weights import _adapters
-from fl.tasks.weights._sent_base.local import with_source
+from fl.tasks.weights import adapters
+from fl.tasks.weights.sent_base.local import with_source
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,7 +87,7 @@ def read_run_file(
     Raises:
         ConfigError: If the file is invalid. The message names the key.
     """
-    loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides or ()))
+    loaded = RunConfig.from_file(path, overrides=raw_tables.settings(overrides or ()))
     return _prepare(loaded, path, for_centre=for_centre, is_local=is_local)
 
 
@@ -123,7 +124,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
     """
     check_deployed(config)
     config = with_default_masking(config)
-    _site_minimum.check_listed(config)
+    site_minimum.check_listed(config)
     check_task_name(config.task["name"], beside)
     from fl.aggregation.variables import check_maskable, check_variables
     from fl.flower.strategy_factory import create_aggregator
@@ -136,7 +137,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
         check_maskable(aggregation, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
-        _adapters.refuse_peft_folder(model)
+        adapters.refuse_peft_folder(model)
         is_deleted = model.match("runs/*/rounds/*/model.safetensors") and not model.parents[2].exists()
         if not model.is_file() and not (for_centre and is_deleted):
             raise ConfigError(f"run.initial_model: no such file: {model}")

@@ -16,8 +16,8 @@ from fl.errors import StorageError
 from fl.flower.wire import database
 from fl.journal import run_log
 from fl.journal.run_log import Line
-from fl.system import state_directory
-from fl.system._file_errors import reading
+from fl.system.files import state_directory
+from fl.system.files.file_errors import reading
 from fl.system.logs import log_rotation
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home

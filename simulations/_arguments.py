@@ -13,10 +13,10 @@ from typing import Any
 from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
-from fl.runfile._tables import overridden, plain
+from fl.runfile.raw_tables import overridden, plain
 from fl.system.text import counted
 from fl.tasks.base import Task
-from fl.tasks.registry._naming import reference, site_names
+from fl.tasks.registry.naming import reference, site_names
 from simulations import sources
 from simulations.scenario import Scenario
 

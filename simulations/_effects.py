@@ -1,4 +1,4 @@
-"""Finds the keys of a scenario that have no effect in their context; see ``fl.runfile._effects``."""
+"""Finds the keys of a scenario that have no effect in their context; see ``fl.runfile.ineffective_keys``."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.config import plugins
-from fl.config._fields import field_values
-from fl.config._task_specs import spec_of
-from fl.runfile import RunConfig, _effects, privacy_defaults
-from fl.runfile._effects import Context, Rule
-from fl.runfile._written import written_of
-from fl.tasks._user_code import _outline
+from fl.config.fields import field_values
+from fl.config.task_specs import spec_of
+from fl.projects import plugins
+from fl.runfile import RunConfig, ineffective_keys, privacy_defaults
+from fl.runfile.ineffective_keys import Context, Rule
+from fl.runfile.written import written_of
 from fl.tasks.base import Task
-from fl.tasks.registry import _naming
+from fl.tasks.registry import naming
+from fl.tasks.user_code import outline
 from simulations.scenario import Scenario, Variant
 from simulations.world.population import read_fleet
 from simulations.world.simulated import SimulatedWorld
@@ -162,7 +162,7 @@ RULES = (
         lambda c: c["engine.mode"] == "sequential" and c["engine.workers"] > 1 and not c["is_on_ray"],
         'engine.mode is "sequential"',
     ),
-    *_effects.RULES,
+    *ineffective_keys.RULES,
 )
 
 ALWAYS = {
@@ -179,8 +179,8 @@ ALWAYS = {
 
 def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
     """Return all warnings about a scenario's settings and its task's class."""
-    facts = {"task_sites": len(_naming.site_names(task)), "task_split": getattr(task, "_held_split", None)}
-    return _warnings(scenario, _outline.of_task(task), facts | {"is_on_ray": is_on_ray})
+    facts = {"task_sites": len(naming.site_names(task)), "task_split": getattr(task, "_held_split", None)}
+    return _warnings(scenario, outline.of_task(task), facts | {"is_on_ray": is_on_ray})
 
 
 def check_sweep(variants: Sequence[Variant], directory: Path, *, is_on_ray: bool = False) -> None:
@@ -191,21 +191,21 @@ def check_sweep(variants: Sequence[Variant], directory: Path, *, is_on_ray: bool
     for variant in variants:
         scenario = variant.scenario.with_resolved_paths(directory)
         name = scenario.config.task["name"]
-        task = _outline.of_source(name, plugins._task_files(name, directory, scenario.config.code))
+        task = outline.of_source(name, plugins._task_files(name, directory, scenario.config.code))
         # Only a task object shows whether it divides its data at random.
         tables = {"task_sites": 0, "task_split": ":" in name, "is_on_ray": is_on_ray}
         found.append((variant.settings, _warnings(scenario, task, tables)))
-    _effects.check_sweep(found)
+    ineffective_keys.check_sweep(found)
 
 
-def _warnings(scenario: Scenario, task: _outline.Outline, facts: Mapping[str, Any]) -> list[str]:
+def _warnings(scenario: Scenario, task: outline.Outline, facts: Mapping[str, Any]) -> list[str]:
     tables = {**field_values(scenario), "is_timed": scenario.is_timed, **facts}
-    return _effects.warnings(scenario.config, task, written_of(scenario.defaulted), tables=tables, rules=RULES)
+    return ineffective_keys.warnings(scenario.config, task, written_of(scenario.defaulted), tables=tables, rules=RULES)
 
 
 def check_strategy(config: RunConfig, task: Task) -> None:
     """Refuse a strategy that the task's own ``fit`` would ignore."""
-    _effects.check_strategy(config, _outline.of_task(task))
+    ineffective_keys.check_strategy(config, outline.of_task(task))
 
 
 def about_sites(scenario: Scenario, world: SimulatedWorld) -> list[str]:
@@ -221,7 +221,7 @@ def about_sites(scenario: Scenario, world: SimulatedWorld) -> list[str]:
     for number, attack in enumerate(scenario.hostile):
         if not any(world.attackers.of(name) == attack for name in taking_part):
             causes[f"hostile.{number}"] = "no site was drawn for this attack; raise its share, or change the seed"
-    return [f"{key}{_effects.NO_EFFECT}{cause}" for key, cause in causes.items()]
+    return [f"{key}{ineffective_keys.NO_EFFECT}{cause}" for key, cause in causes.items()]
 
 
 def privacy_note(scenario: Scenario) -> str | None:

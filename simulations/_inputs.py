@@ -20,18 +20,17 @@ from pathlib import Path
 from types import CodeType, SimpleNamespace
 from typing import Any
 
-from fl.config import plugins
-from fl.config._project import manifest
-from fl.config._project.script import Command
 from fl.errors import ConfigError, JournalError
 from fl.journal.event_log import EVENTS
+from fl.projects import manifest, plugins
+from fl.projects.script import Command
 from fl.queries.evaluation import SelfEvaluating
 from fl.system.files import write_atomic
-from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
-from fl.tasks.registry import _naming
-from fl.tasks.registry._naming import MEMORY
+from fl.tasks.registry import naming
+from fl.tasks.registry.naming import MEMORY
+from fl.tasks.user_code import outline
 from simulations import _imported_code, _site_data
 from simulations._site_data import digest
 from simulations.engine import _isolation
@@ -90,7 +89,7 @@ class Inputs:
             digests["held"] = _held_digest(held)
         if config.task["name"].startswith(MEMORY):
             digests["object"] = _object_digest(task)
-        if population.is_numbered and not _naming.site_names(task):
+        if population.is_numbered and not naming.site_names(task):
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
             digests["initial_model"] = _path_digest(_files_below(model))
@@ -102,7 +101,7 @@ class Inputs:
                 digests["strategy"], digests["strategy_modules"] = _code_digests(found)
         reading = _site_data.Reading()
         warnings = []
-        if is_custom := bool(_outline.custom_classes(task)):
+        if is_custom := bool(outline.custom_classes(task)):
             digests["task"], digests["task_modules"] = _code_digests(type(task))
             with _isolation.of_run(scenario.run_config(), search_path, task):
                 reading = _site_data.read(scenario, task)
@@ -238,7 +237,7 @@ def _files_below(root: Path) -> _Files:
 
 
 def _held_digest(data: Any) -> str:
-    from fl.tasks._inline.examples import dataset_of
+    from fl.tasks.inline.examples import dataset_of
 
     if isinstance(data, dict):
         return digest((name, _held_digest(data[name])) for name in sorted(data))
@@ -273,13 +272,13 @@ def _code_digests(cls: type) -> tuple[str, str]:
     may have only the first, so neither may change.
     """
     paths: dict[str, Path] = {}
-    definitions = list(_outline.definitions([cls]))
+    definitions = list(outline.definitions([cls]))
     sources: dict[str, bytes] = {}
     for name in {definition.__module__ for definition in definitions} - {"__main__"}:
         if file := getattr(sys.modules.get(name), "__file__", None):
             root = Path(file).parents[name.count(".") + file.endswith("__init__.py")]
             _add_sources(root, name, sources)
-            paths |= local_modules(root, [name], skipped=_outline.OWN_PACKAGES)
+            paths |= local_modules(root, [name], skipped=outline.OWN_PACKAGES)
     on_disk = digest(sorted(sources.items()))
     all_on_disk = digest((name, paths[name].read_bytes()) for name in sorted(paths))
     _imported_code.check(paths)
@@ -304,7 +303,7 @@ def _object_digest(task: Task) -> str:
 
 
 def _values_digest(values: list[Any]) -> str:
-    return digest((_name(it), *_content(it)) for it in [*values, *_outline.definitions(values)])
+    return digest((_name(it), *_content(it)) for it in [*values, *outline.definitions(values)])
 
 
 def _name(value: Any) -> str:
@@ -318,7 +317,7 @@ def _name(value: Any) -> str:
 def _add_sources(root: Path, module: str, sources: dict[str, bytes]) -> None:
     """Add a module, and the modules below the same directory that it imports."""
     path = module_file(root, module)
-    if path is None or module in sources or module.partition(".")[0] in _outline.OWN_PACKAGES:
+    if path is None or module in sources or module.partition(".")[0] in outline.OWN_PACKAGES:
         return
     with contextlib.suppress(OSError, ValueError):
         sources[module] = path.read_bytes()
@@ -333,7 +332,7 @@ def _content(value: Any) -> Iterator[object]:
         yield value.co_code, value.co_names
         parts = value.co_consts
     elif inspect.isfunction(value):
-        read = [*_outline.referenced(value), *(value.__defaults__ or ())]
+        read = [*outline.referenced(value), *(value.__defaults__ or ())]
         parts = (value.__code__, value.__kwdefaults__, *read)
     elif isinstance(value, type):
         parts = [part for pair in vars(value).items() if not pair[0].startswith("__") for part in pair]

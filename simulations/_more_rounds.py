@@ -13,18 +13,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fl.arrays import ArrayFile
-from fl.config._project.script import Command
 from fl.errors import JournalError
-from fl.journal import _rewrite, checkpoint, events, spool
+from fl.journal import checkpoint, events, rewrite, spool
 from fl.journal.best_round import best_round
 from fl.journal.event_log import Journal, read
 from fl.journal.state import Record, RunState
+from fl.projects.script import Command
 from fl.runfile import RunConfig
 from fl.system.files import Lock
 from fl.system.text import counted
-from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.interface.site import Site, use_site
+from fl.tasks.user_code import outline
 from fl.workflows import complete_model
 from simulations import _inputs
 from simulations.engine._imports import local_modules, module_file
@@ -34,9 +34,9 @@ NEW_RUN_HINT = "use a new directory; run.initial_model can start that run from t
 
 def recover(directory: Path) -> None:
     """Finish an extension during which the process was killed."""
-    if _rewrite.is_pending(directory):
+    if rewrite.is_pending(directory):
         with Lock(directory / "lock"):
-            _rewrite.finish(directory)
+            rewrite.finish(directory)
 
 
 def extend(
@@ -66,10 +66,10 @@ def extend(
             raise JournalError(f"cannot change the run in {directory} {change}: {obstacle}", hint=NEW_RUN_HINT)
         complete_model.install_pending(journal)
         checkpoint.verify(journal)
-        with _rewrite.staging(directory) as staged:
+        with rewrite.staging(directory) as staged:
             for number in state.completed_models:
                 _separate_base(journal, number, staged)
-            _rewrite.stage_rounds(directory, staged, records, config.run.rounds)
+            rewrite.stage_rounds(directory, staged, records, config.run.rounds)
     return _about_best_model(directory, config, resumed)
 
 
@@ -99,14 +99,14 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     """Return an attribute through which a task's code may read the number of rounds; empty if it names none."""
     if isinstance(task, Command):
         return "total_epochs"  # the module gives it to a script's schedules
-    classes = _outline.custom_classes(task)
+    classes = outline.custom_classes(task)
     if not classes:
         return ""
-    from fl.tasks._user_code import seeds
-    from fl.tasks.trainer import _lightning, _loops
-    from fl.tasks.trainer._loops.lightning import LightningLoop
-    from fl.tasks.trainer._selection import trainer_of
-    from fl.tasks.trainer._torch_trainer import TorchTrainer
+    from fl.tasks.trainer import lightning_module, loops
+    from fl.tasks.trainer.loops.lightning import LightningLoop
+    from fl.tasks.trainer.selection import trainer_of
+    from fl.tasks.trainer.torch_trainer import TorchTrainer
+    from fl.tasks.user_code import seeds
 
     roots = [member for cls in classes for member in vars(cls).values()]
     roots += [type(getattr(root, "__func__", root)) for root in roots]  # a loss may be an object
@@ -114,23 +114,23 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     if isinstance(trainer_of(task), TorchTrainer):
         with use_site(site), seeds.unchanged():
             model = task.model()
-        roots += [*map(type, model.modules()), *_lightning._own_methods(model).values()]
+        roots += [*map(type, model.modules()), *lightning_module._own_methods(model).values()]
     root = search_path or Path.cwd()
     names: set[object] = set()
     modules: set[str] = set()
-    for function in filter(inspect.isfunction, [*roots, *_outline.definitions(roots)]):
-        if str(function.__module__).partition(".")[0] in _outline.OWN_PACKAGES:
+    for function in filter(inspect.isfunction, [*roots, *outline.definitions(roots)]):
+        if str(function.__module__).partition(".")[0] in outline.OWN_PACKAGES:
             continue
         names.update(function.__code__.co_consts)  # for getattr
-        for name in _outline.names_in(function.__code__):
+        for name in outline.names_in(function.__code__):
             names.add(name)
             for module in (name, f"{function.__globals__.get('__package__')}.{name}"):  # imported in the function
                 if module_file(root, module):
                     modules.add(module)
-    for path in local_modules(root, modules, skipped=_outline.OWN_PACKAGES).values():
+    for path in local_modules(root, modules, skipped=outline.OWN_PACKAGES).values():
         names.update(re.findall(r"\.(\w+)", path.read_text("utf-8", "replace")))
     attributes = ["num_rounds"]
-    if _loops.select(task, model) is LightningLoop and "trainer" in names:
+    if loops.select(task, model) is LightningLoop and "trainer" in names:
         attributes += ["max_epochs", "estimated_stepping_batches"]
     return next((name for name in attributes if name in names), "")
 

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from fl.aggregation import cohort
 from fl.errors import ConfigError
 from fl.journal.checkpoint import BlockAggregator
-from fl.runfile import RunConfig, _site_minimum
+from fl.runfile import RunConfig
+from fl.runfile.rules import site_minimum
 from fl.system.text import counted
 
 
@@ -18,7 +19,7 @@ def check(config: RunConfig, aggregator: BlockAggregator, names: Sequence[str]) 
     chosen = set(config.round.sites)
     available = len(chosen.intersection(names)) if chosen else len(names)
     add_sites = "name more existing sites in round.sites" if chosen else "simulate more sites"
-    _site_minimum.check(config, available, add_sites)
+    site_minimum.check(config, available, add_sites)
     minimum = aggregator.minimum_updates()
     if minimum > max(1, available):
         raise ConfigError(

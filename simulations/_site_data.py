@@ -16,7 +16,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.tasks.base import Site, Task
 from fl.tasks.data import fingerprints
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import use_site
 from simulations.engine import _isolation
 from simulations.engine.process import is_fork_safe, run_in_child
@@ -69,7 +69,7 @@ def read(scenario: Scenario, task: Task) -> Reading:
     """Read the first sites' data. That may change the task's state, so use a fork, or else undo the changes."""
     if isinstance(task, SelfEvaluating):
         return Reading()
-    from fl.tasks._user_code.snapshots.walk import Snapshot
+    from fl.tasks.user_code.snapshots.walk import Snapshot
     from simulations.engine.executors import TRIAL_COPIES_BYTES
 
     with _isolation.trial(task):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from fl.aggregation.variables import check_maskable, check_variables
 from fl.errors import ConfigError
 from fl.journal.checkpoint import BlockAggregator
-from fl.runfile import _site_minimum
 from fl.runfile.masking import with_default_masking
+from fl.runfile.rules import site_minimum
 from simulations.scenario import Scenario
 
 
@@ -19,9 +19,9 @@ def deployment_note(scenario: Scenario, aggregator: BlockAggregator, num_sites: 
         if masked.secagg:
             check_variables(aggregator, masked)
             check_maskable(aggregator, masked.strategy["name"])
-            _site_minimum.check_listed(masked)
+            site_minimum.check_listed(masked)
             if not scenario.population.include:  # a part of the sites, as for a baseline
-                _site_minimum.check(masked, num_sites, "deploy at more sites")
+                site_minimum.check(masked, num_sites, "deploy at more sites")
     except ConfigError as err:
         return f"a centre would refuse this file, because it masks runs by default: {err.message_with_hint}"
     return None

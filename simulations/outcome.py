@@ -20,15 +20,15 @@ from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
 from fl.privacy.guarantee import Guarantee
 from fl.protocol.port import EVALUATION
-from fl.report import _history, formatting
-from fl.report._kinds import RESULT_FORMATS
+from fl.report import formatting, history
 from fl.report.analysis import AnalysisResult
+from fl.report.kinds import RESULT_FORMATS
 from fl.report.result import read_result
 from fl.report.summary import RunSummary, summarise
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks import Task, load_model
-from fl.tasks.registry._naming import MEMORY
+from fl.tasks.registry.naming import MEMORY
 from fl.tasks.runtime.determinism import deterministic
 from fl.workflows import standardisation
 from simulations.engine.worker_spec import create_task
@@ -118,7 +118,7 @@ class SimulatedRun(RunState):
             ConfigError: If pandas is not installed, or the run has no rounds.
         """
         self._check_training("history of rounds")
-        return _history.frame(_history.curves(self), self.committed_rounds)
+        return history.frame(history.curves(self), self.committed_rounds)
 
     def model(self) -> nn.Module:
         """Return the final global model, on the CPU and in evaluation mode.
@@ -217,7 +217,7 @@ class SimulatedRun(RunState):
         text = str(self.analysis_result()) if config.kind.has_estimates and self.measured else repr(self)
         warnings = summarise(self, config.to_dict(), self.directory).warning_lines()
         notes = "".join(f"<p>warning: {escape(warning)}</p>" for warning in warnings)
-        return f"<pre>{escape(text)}</pre>{notes}<div>{''.join(_history.svg_charts(self))}</div>"
+        return f"<pre>{escape(text)}</pre>{notes}<div>{''.join(history.svg_charts(self))}</div>"
 
     def __eq__(self, other: object) -> bool:
         names = [field.name for field in _STATE_FIELDS if field.compare and field.name != "warnings"]

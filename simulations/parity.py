@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fl.config import check_range
-from fl.config._task_specs import spec_of
-from fl.config.plugins import MODULES_DIRECTORY
+from fl.config.task_specs import spec_of
 from fl.errors import ConfigError, FLError, RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.policy.owner_policy import OPEN
+from fl.projects.plugins import MODULES_DIRECTORY
 from fl.runfile import RunConfig
-from fl.system import _nvml_check
+from fl.system.gpu import nvml_check
 from fl.system.text import counted
 from fl.tasks.base import Site
-from fl.tasks.weights._sent_base.local import with_local_base
+from fl.tasks.weights.sent_base.local import with_local_base
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations.engine import _isolation
@@ -115,7 +115,7 @@ class _ReplayEngine(Engine):
         return self.weight_cap
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def prove(
     run: Path,
     directory: Path,

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation.encoding import encoding_of
-from fl.config._project.script import is_script
 from fl.errors import ConfigError, JournalError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -25,24 +24,25 @@ from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import OPEN
+from fl.projects.script import is_script
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig, defaults
-from fl.runfile._effects import with_resolved_overlap, with_task_directions
-from fl.runfile._tables import plain
-from fl.runfile._written import written_of
-from fl.system import _nvml_check
-from fl.system.extras import import_torch
-from fl.tasks._user_code._outline import of_task
+from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.raw_tables import plain
+from fl.runfile.written import written_of
+from fl.system.gpu import nvml_check
+from fl.system.installation.extras import import_torch
 from fl.tasks.base import Site, Task
-from fl.tasks.interface._site_hooks import around_sites
-from fl.tasks.interface._trainer import Feature, features_of
 from fl.tasks.interface.site import use_site
-from fl.tasks.registry._naming import MEMORY
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.interface.site_hooks import around_sites
+from fl.tasks.interface.trainer import Feature, features_of
+from fl.tasks.registry.naming import MEMORY
+from fl.tasks.trainer.selection import trainer_of
+from fl.tasks.user_code.outline import of_task
 from fl.worker.worker import Worker
-from fl.workflows._kinds import engine_for
 from fl.workflows.central_evaluation import centre_evaluation
+from fl.workflows.kinds import engine_for
 from fl.workflows.training import Engine
 from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _script_rules, _site_count
 from simulations._inputs import Inputs
@@ -73,7 +73,7 @@ from simulations.world.simulated import SimulatedWorld, build
 if TYPE_CHECKING:
     from fl.aggregation.secure import Credentials
     from fl.worker.secagg import SecureSite
-    from fl.workflows._engine import BaseEngine
+    from fl.workflows.engine import BaseEngine
     from simulations.engine.ray.actors import Actors
 
 _log = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ _DEFAULT_SITES = _Default(_arguments.DEFAULT_SITES)
 
 
 @_interrupt.quiet
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def simulate(
     what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
     directory: Path | str | None = None,
@@ -370,7 +370,7 @@ def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld)
 
 def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, is_batched: bool, noise: bool) -> None:
     """Refuse a task that cannot train privately, and ``noise=False`` where each site adds its own noise."""
-    from fl.tasks.per_example._preflight import check_task, rehearse
+    from fl.tasks.per_example.preflight import check_task, rehearse
 
     assert config.privacy
     if is_script(config.task["name"]):

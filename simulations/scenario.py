@@ -15,24 +15,25 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import data_checks
-from fl.aggregation._limits import MAX_SILENCE_S
-from fl.config import _keys, _keys_of, load, located, to_dict, unknown
-from fl.config._project.script import is_script
+from fl.aggregation.waiting.time_limits import MAX_SILENCE_S
+from fl.config import _keys_of, key_matching, load, located, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal import upgrade
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
-from fl.runfile import RunConfig, _tables, defaults, options
-from fl.runfile._defaults import is_written, without_unwritten_deadline
-from fl.runfile._effects import with_resolved_overlap, with_task_directions
-from fl.runfile._written import Written, dotted_keys, is_stored, keys_in, written_of
+from fl.projects.script import is_script
+from fl.runfile import RunConfig, defaults, options, raw_tables
+from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.marked_defaults import is_written, without_unwritten_deadline
 from fl.runfile.privacy_defaults import renamed_limits
-from fl.system import _command_line, _user_packages
+from fl.runfile.written import Written, dotted_keys, is_stored, keys_in, written_of
+from fl.system import user_packages
+from fl.system.current_task import command_line
 from fl.system.text import counted
-from fl.tasks._user_code._outline import Outline
 from fl.tasks.base import Task
-from fl.tasks.weights import _adapters, _weight_files
+from fl.tasks.user_code.outline import Outline
+from fl.tasks.weights import adapters, weight_files
 from simulations import sweep_axes
 from simulations.engine.choose import recorded
 from simulations.engine.config import EngineConfig
@@ -190,19 +191,23 @@ class Scenario:
     @classmethod
     def from_tables(cls, tables: Mapping[str, Any], *, is_stored: bool) -> Scenario:
         """``from_dict``, for a caller that knows whether the tables still need their defaults."""
-        with _keys.suggesting(lambda: [*_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables):
-            return cls._from_respelled(_tables.respelled(RunConfig, tables), is_stored=is_stored)
+        with key_matching.suggesting(
+            lambda: [*raw_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables
+        ):
+            return cls._from_respelled(raw_tables.respelled(RunConfig, tables), is_stored=is_stored)
 
     @classmethod
     def _from_respelled(cls, tables: dict[str, Any], *, is_stored: bool) -> Scenario:
         tables |= tables.pop(SIMULATION, None) or {}
         if not is_stored:
-            _tables.check_secagg(tables)
+            raw_tables.check_secagg(tables)
         written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:
             if key not in _RUN_KEYS and key not in added:
-                raise _keys.unknown_key(key, "", {name: name for name in (*_RUN_KEYS, *added)}, code="unknown_name")
+                raise key_matching.unknown_key(
+                    key, "", {name: name for name in (*_RUN_KEYS, *added)}, code="unknown_name"
+                )
         run_file = {key: tables.pop(key) for key in _RUN_KEYS if key in tables}
         config = RunConfig.from_tables(run_file, is_stored=is_stored)
         if not is_stored and isinstance(engine := tables.get("engine", {}), Mapping):
@@ -212,7 +217,7 @@ class Scenario:
         if not isinstance(sweep, Mapping):
             raise ConfigError(f"sweep is {sweep!r}, must be a table")
         axes = Sweep.from_dict(sweep).to_dict()
-        sweep = _keys.respelled(axes, {**_keys_of(Scenario), **_tables.own_keys(RunConfig, resolved, axes)})
+        sweep = key_matching.respelled(axes, {**_keys_of(Scenario), **raw_tables.own_keys(RunConfig, resolved, axes)})
         for key, kind in (("devices", DeviceConfig), ("links", LinkConfig), ("hostile", HostileConfig)):
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
@@ -241,7 +246,7 @@ class Scenario:
         path = Path(path)
         if path.suffix == ".json":
             return cls.from_journal(path.parent) if (path.parent / EVENTS).exists() else cls.from_dict(_read_json(path))
-        return cls.from_dict(_tables.read(path)).with_resolved_paths(path.resolve().parent)
+        return cls.from_dict(raw_tables.read(path)).with_resolved_paths(path.resolve().parent)
 
     @classmethod
     def from_journal(cls, directory: Path | str) -> Scenario:
@@ -269,9 +274,9 @@ class Scenario:
 
         directory = Path(directory)
         if ":" in self.config.task["name"]:
-            _user_packages.add_project(directory)
+            user_packages.add_project(directory)
         config = dataclasses.replace(self.config, task=hub.with_downloaded_models(self.config.task, directory))
-        with _command_line.hidden(bool(self.engine.isolate_sites)):
+        with command_line.hidden(bool(self.engine.isolate_sites)):
             task = registry.create(config.task["name"], options(config.task), search_path=directory)
         table = {
             key: str(value) if isinstance(value := getattr(task, key, option), Path) else option
@@ -283,7 +288,7 @@ class Scenario:
             check_maskable(aggregator, config.strategy["name"])
         run, population = config.run, self.population
         if run.initial_model:
-            _adapters.refuse_peft_folder(directory / run.initial_model)
+            adapters.refuse_peft_folder(directory / run.initial_model)
             run = dataclasses.replace(run, initial_model=str(_resolve_existing(directory, run.initial_model)))
         if population.fleet:
             population = dataclasses.replace(population, fleet=str(_resolve_existing(directory, population.fleet)))
@@ -294,10 +299,10 @@ class Scenario:
 
     def _with_converted_model(self) -> Scenario:
         model = self.config.run.initial_model
-        if not model or not _weight_files.needs_conversion(Path(model)):
+        if not model or not weight_files.needs_conversion(Path(model)):
             return self
-        _adapters.refuse_peft_folder(Path(model))
-        run = dataclasses.replace(self.config.run, initial_model=str(_weight_files.converted(Path(model))))
+        adapters.refuse_peft_folder(Path(model))
+        run = dataclasses.replace(self.config.run, initial_model=str(weight_files.converted(Path(model))))
         return dataclasses.replace(self, config=dataclasses.replace(self.config, run=run))
 
     # ---- writing ----
@@ -335,7 +340,7 @@ class Scenario:
             ConfigError: If a key is unknown or a value is invalid.
         """
         tables = copy.deepcopy(without_unwritten_deadline(self.to_dict()))
-        settings = _keys.respelled(settings, _tables.own_keys(RunConfig, tables, settings))
+        settings = key_matching.respelled(settings, raw_tables.own_keys(RunConfig, tables, settings))
         known = written_of(self.defaulted)
         written = dict(known or {})
         is_new = isinstance(self.defaulted, _Defaulted)

@@ -10,15 +10,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from fl import console
-from fl.config import plugins
-from fl.config._keys import closest
+from fl.config.key_matching import closest
 from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
-from fl.runfile._effects import with_resolved_overlap, with_task_directions
-from fl.runfile._tables import settings as settings
+from fl.projects import plugins
+from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.raw_tables import settings as settings
 from fl.system.files import timestamped_path
-from fl.tasks._user_code._outline import Outline, of_task
+from fl.tasks.user_code.outline import Outline, of_task
 from simulations import scenario as scenarios
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario

@@ -1,6 +1,6 @@
 """A scenario's ``[sweep]`` table, which ``fl run sweep`` reads too."""
 
-from fl.runfile._sweep import SEED_KEY, SEEDS, Point, Sweep
-from fl.runfile._tables import put
+from fl.runfile.raw_tables import put
+from fl.runfile.sweep import SEED_KEY, SEEDS, Point, Sweep
 
 __all__ = ["SEEDS", "SEED_KEY", "Point", "Sweep", "put"]

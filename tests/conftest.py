@@ -100,7 +100,7 @@ def counted_seeds(request):
 @pytest.fixture(scope="module", autouse=True)
 def small_heap():
     """Hide earlier modules' objects from the full collections that Flower's strategies and the model server force."""
-    from fl.system.memory import release_free_memory
+    from fl.system.machine.memory import release_free_memory
 
     release_free_memory()  # the cost of a fork grows with the worker's memory
     gc.freeze()

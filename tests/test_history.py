@@ -14,7 +14,7 @@ ALLOWED = (
     "fl/protocol/handshake.py",
     "fl/journal/upgrade",
     "fl/policy/upgrade.py",
-    "fl/tasks/_script/supplied/fedfleet_site/upgrade.py",
+    "fl/tasks/script/supplied/fedfleet_site/upgrade.py",
     "server/store/migrations/",
     "edge/upgrade",
     "edge/fleet/upgrade.py",

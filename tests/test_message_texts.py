@@ -25,11 +25,11 @@ EXEMPT = {
     # Messages of Python, torch, Flower, gRPC, Kubernetes and nvidia-smi
     "fl/commands/task.py": 1,
     "fl/flower/wire/bundles.py": 1,
-    "fl/tasks/data/_loading/dtypes.py": 1,
-    "fl/tasks/trainer/_ranks.py": 1,
-    "fl/tasks/data/_loading/structure.py": 1,
+    "fl/tasks/data/loading/dtypes.py": 1,
+    "fl/tasks/trainer/rank_processes.py": 1,
+    "fl/tasks/data/loading/structure.py": 1,
     "fl/tasks/runtime/device.py": 1,
-    "fl/tasks/trainer/_loops/built_in.py": 1,
+    "fl/tasks/trainer/loops/built_in.py": 1,
     "fl/tasks/trainer/measurements.py": 2,
     "edge/connection/diagnosis.py": 3,
     "edge/fleet/doctor.py": 1,
@@ -38,7 +38,7 @@ EXEMPT = {
     "server/scheduler/loop.py": 1,
     "simulations/engine/vectorised/executor.py": 1,
     # A type hint or a dictionary
-    "fl/config/plugins.py": 1,
+    "fl/projects/plugins.py": 1,
     "edge/fleet/connections.py": 1,
     "edge/runner/warm/executor.py": 1,
     # Filters for the display of logs

@@ -17,22 +17,23 @@ from edge.admission import admit
 from edge.home import Home
 from fl import disclosure
 from fl.aggregation.site_state import state_ref_for
-from fl.config import _task_specs, plugins
+from fl.config import task_specs
 from fl.errors import NotNowError
 from fl.flower import signing
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
+from fl.projects import plugins
 from fl.protocol.operations import Initialise, SendIdentical
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
-from fl.tasks._script import kept
 from fl.tasks.base import Site
 from fl.tasks.registry.comparison import with_overrides
+from fl.tasks.script import loaded_script
 from fl.worker import worker
 from fl.worker.state_store import MemoryStore
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from server.journals import validate_config
 from simulations.engine.secure import secure_federation
 from tests.support import planted
@@ -52,7 +53,7 @@ class WatchedSites:
         if ":" in config.task["name"]:
             files = plugins.module_files(config.task["name"], folder / "project", code=config.code)
             self._bundle = signing._task_bundle(files)
-        self.processes = kept.Processes(len(ROWS))
+        self.processes = loaded_script.Processes(len(ROWS))
         self.amend({})
 
     def amend(self, agreed):
@@ -86,8 +87,8 @@ class WatchedSites:
         access = self._admit(Home(directory), request).access
         site = Site(name, directory / "data", split=self._split, access=access, num_rounds=config.run.rounds)
         answering = worker.Worker(self._task, config.training, site, self._keys[name], store=self._stores[name])
-        place = kept.Place(processes=self.processes, directory=directory / "project", may_stay=True)
-        with kept.placed(place), disclosure.running_app(place.directory):
+        place = loaded_script.Place(processes=self.processes, directory=directory / "project", may_stay=True)
+        with loaded_script.placed(place), disclosure.running_app(place.directory):
             return answering.answer(request, arrays, payload, state_ref_for(config, self._journal.state, name, request))
 
     def _admit(self, home, request):
@@ -138,7 +139,7 @@ def run(kind, folder, monkeypatch, **keys):
 
 
 def test_every_built_in_task_has_planted_values():
-    assert _task_specs.TASKS.keys() - _task_specs.ANALYSES.keys() <= planted.TASKS.keys()
+    assert task_specs.TASKS.keys() - task_specs.ANALYSES.keys() <= planted.TASKS.keys()
 
 
 @pytest.mark.parametrize("kind", planted.TASKS)

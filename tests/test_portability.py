@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from fl import cli
-from fl.system import portable, watchdog
+from fl.system.machine import portable
+from fl.system.processes import watchdog
 from tests.support.portability import like_macos
 
 ROOT = Path(__file__).parents[1]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fl.config import _task_specs
+from fl.config import task_specs
 from fl.flower import signing
 from fl.flower.apps.resume.object_graph import ObjectGraph
 from fl.journal import events
@@ -35,20 +35,20 @@ def test_a_built_in_task_keeps_the_class_name_and_the_options_that_ledgers_hash(
     task = create(name, stored["given"])
     assert type(task).__name__ == stored["class"]
     assert in_order(json.dumps(hashed_options(task), default=repr)) == in_order(stored["options"])
-    if name in _task_specs.ANALYSES:
-        assert _task_specs.stored_name(type(task)) == stored["stored_as"]
+    if name in task_specs.ANALYSES:
+        assert task_specs.stored_name(type(task)) == stored["stored_as"]
 
 
 def test_an_analysis_that_moves_keeps_its_stored_name(monkeypatch):
     moved = type("Moved", (), {"__module__": "fl.elsewhere"})
-    assert _task_specs.stored_name(moved) == "fl.elsewhere:Moved"
-    spec = dataclasses.replace(_task_specs.ANALYSES["glm"], path="fl.elsewhere:Moved")
-    monkeypatch.setitem(_task_specs.ANALYSES, "glm", spec)
-    assert _task_specs.stored_name(moved) == "fl.analyses.glm:GLM"
+    assert task_specs.stored_name(moved) == "fl.elsewhere:Moved"
+    spec = dataclasses.replace(task_specs.ANALYSES["glm"], path="fl.elsewhere:Moved")
+    monkeypatch.setitem(task_specs.ANALYSES, "glm", spec)
+    assert task_specs.stored_name(moved) == "fl.analyses.glm:GLM"
 
 
 def test_every_built_in_analysis_has_a_stored_name_of_its_own():
-    assert len({spec.stored_as for spec in _task_specs.ANALYSES.values()} - {""}) == len(_task_specs.ANALYSES)
+    assert len({spec.stored_as for spec in task_specs.ANALYSES.values()} - {""}) == len(task_specs.ANALYSES)
 
 
 def test_the_terms_of_a_private_run_keep_their_keys():

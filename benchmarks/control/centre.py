@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.support.report import Row
 from fl.errors import ConfigError
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 
 ALIASES = "a: &a [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 10)}]\n" for before, name in itertools.pairwise("abcdefghij")

@@ -117,7 +117,7 @@ def _history_cost(plane: Any, sites: int) -> Iterator[Row]:
 
 @contextlib.contextmanager
 def _dashboard(*size: int) -> Iterator[Any]:
-    from fl.system import memory
+    from fl.system.machine import memory
     from server import web
 
     memory.raise_gc_threshold()  # as the control plane does

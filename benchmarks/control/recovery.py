@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 
 TARGET_S = 60.0
 

@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from edge.enrolment.identity import Keys, request_of
 from fl.flower.wire.control import Control
 from fl.link import link_pb2 as link
-from fl.system.ports import free_port
-from fl.system.processes import Group
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import Group
 from server.home import Home
 from server.processes import supervisor
 from server.registry import enrolment, join_tokens

@@ -15,7 +15,7 @@ from fl.journal.events import RoundCommitted
 from fl.policy.templates import PRESETS
 from fl.runfile import RunConfig
 from fl.system.files import write_atomic
-from fl.system.processes import Group, program
+from fl.system.processes.supervision import Group, program
 from server.flower import direct
 from server.registry import join_tokens
 from server.registry.registrar import Registrar

@@ -15,8 +15,8 @@ from typing import Any
 
 from benchmarks.rounds.server_memory import wait_for
 from benchmarks.support.report import Row
-from fl.system.ports import free_port
-from fl.system.processes import Group, environment, program
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import Group, environment, program
 from server.flower import fab
 from server.local import FederationConfig, LocalFederation
 

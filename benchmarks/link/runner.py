@@ -24,8 +24,8 @@ from benchmarks.support.report import Row
 from edge.runner.config import command
 from fl.journal.event_log import EVENTS
 from fl.policy.templates import PRESETS
-from fl.system.ports import accepts_connections, free_port
-from fl.system.processes import Group, environment, program
+from fl.system.network.ports import accepts_connections, free_port
+from fl.system.processes.supervision import Group, environment, program
 
 _Ask = Callable[[bytes], object]
 """Sends a message to an app, and waits for the reply."""

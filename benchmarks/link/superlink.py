@@ -18,7 +18,8 @@ from flwr.supercore.runtime import RuntimeHttpClient
 
 from benchmarks.support.report import Row
 from fl.flower.wire.control import Control
-from fl.system import ports, processes
+from fl.system.network import ports
+from fl.system.processes import supervision
 from server.flower import certificates, fab
 from server.processes import superlink
 
@@ -43,8 +44,8 @@ class _SuperLink:
     def __init__(self, stack: contextlib.ExitStack, home: Path, *, unpatched: str) -> None:
         home.mkdir()
         self._files, self._port = certificates.create(home / "keys"), ports.free_port()
-        self._group = stack.enter_context(processes.Group())
-        env = processes.environment(home=home / "flower", extra={superlink.UNPATCHED: unpatched})
+        self._group = stack.enter_context(supervision.Group())
+        env = supervision.environment(home=home / "flower", extra={superlink.UNPATCHED: unpatched})
         superlink.start(self._group, home=home / "superlink", port=self._port, files=self._files, env=env)
         self._group.wait(
             lambda: superlink.is_healthy(self._port, self._files.ca), what="SuperLink", timeout_s=300, say=print

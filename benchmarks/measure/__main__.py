@@ -17,7 +17,7 @@ import tomli_w
 from benchmarks.support.report import Row, main
 from fl.queries import Statistics
 from fl.runfile import RunConfig, options
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from fl.tasks import Site, create
 from fl.workflows.analytics import RESULT
 from server.local import FederationConfig, LocalFederation

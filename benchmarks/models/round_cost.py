@@ -25,7 +25,7 @@ from benchmarks.network.relay import relay
 from benchmarks.support import flare
 from benchmarks.support.processes import Watch, cpu_s, descendants, part_of
 from benchmarks.support.report import Row, Sample
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 
 SITES = 3
 KINDS = ("plain", "secure")

@@ -26,8 +26,8 @@ from fl.journal.event_log import EVENTS, read
 from fl.journal.state import Record
 from fl.policy.templates import PRESETS
 from fl.secagg.messages import STAGES
-from fl.system.ports import free_port
-from fl.system.processes import Group, python
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import Group, python
 from server.home import Home
 from server.registry import join_tokens
 from server.registry.registrar import Registrar, init_home

@@ -32,12 +32,12 @@ from edge.connection.signing import NodeKey
 from edge.enrolment import identity
 from edge.home import Home
 from edge.spool import datagrams
-from fl.flower.files import ServerBlobStore
+from fl.flower.grid.files import ServerBlobStore
 from fl.flower.wire.messages import with_file
 from fl.link.files import PIECE_BYTES, PartialFile
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.reloading import PolicyFile
-from fl.system import memory
+from fl.system.machine import memory
 from server.flower import certificates
 from server.gateway.process import Gateway
 from server.registry.join_tokens import invite

@@ -32,7 +32,7 @@ from google.protobuf.message import Message as Proto
 from benchmarks.link.centre import Site, ignore_disconnect
 from fl.arrays import Arrays, FileArrays, Layout, flat_blocks, write_arrays
 from fl.flower import records
-from fl.flower.files import UPDATE, VECTOR
+from fl.flower.grid.files import UPDATE, VECTOR
 from fl.flower.wire import messages
 from fl.link import envelope, keepalive, link_pb2_grpc
 from fl.link import link_pb2 as link

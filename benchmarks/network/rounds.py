@@ -8,7 +8,7 @@ from benchmarks.network.deployment import MESSAGES, Rounds, deployment
 from benchmarks.network.echo import echo_cpu_s
 from benchmarks.network.relay import relay
 from benchmarks.support.report import Row
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 
 SITES = 3
 RTT_S = 0.5

@@ -12,8 +12,8 @@ from typing import Any
 from flwr.app import Context, RecordDict
 
 from fl.flower import server_app
-from fl.flower.direct.grid import DirectGrid
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.direct_grid import DirectGrid
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.flower.wire import messages
 from tests.support.answering_gateway import RUN
 

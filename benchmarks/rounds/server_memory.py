@@ -27,13 +27,14 @@ from flwr.supernode.fleet_http_connection import http_request_response
 
 from benchmarks.support.report import Row
 from fl.arrays import F32, Layout, write_arrays
-from fl.flower import files, records
+from fl.flower import records
+from fl.flower.grid import files
 from fl.flower.wire import messages
 from fl.journal.event_log import Journal
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
-from fl.system.ports import free_port
-from fl.system.processes import environment, program, python
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import environment, program, python
 from tests.support.answering_gateway import Peers
 
 APPS = Path(__file__).parents[1] / "apps"

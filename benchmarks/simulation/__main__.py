@@ -31,7 +31,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.simulation.workloads import DATA, WORKLOADS, data, model
 from benchmarks.support.report import Row, main
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 from simulations.engine.vectorised.machine_code import functions as native_functions
 from tests.support import peers
 

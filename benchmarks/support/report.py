@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from fl import __version__
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 from tests.support.peers import MissingPeerError
 
 

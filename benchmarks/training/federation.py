@@ -17,7 +17,7 @@ from benchmarks.network.deployment import Deployment, commits_of, deployment
 from benchmarks.support.processes import descendants
 from benchmarks.support.report import Sample
 from benchmarks.training.photos import APP, BATCH_SIZE, SITES, Workload
-from fl.system._cgroup import read_counters
+from fl.system.machine.cgroup import read_counters
 from tests.support.local_pods import LocalPods
 
 GPU = "nvidia.com/gpu"

@@ -31,7 +31,7 @@ import httpx
 from benchmarks.support.report import Row, main
 from benchmarks.year import ageing, federation
 from benchmarks.year.federation import CENTRE, KINDS, SITES, Federation, say
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 
 T = TypeVar("T")
 

@@ -29,7 +29,7 @@ from edge.home import Home as SiteHome
 from edge.spool import studies
 from fl.journal.event_log import EVENTS
 from fl.privacy import ledger
-from fl.system.hash_chain import FULL, SHORT, encode_line
+from fl.system.files.hash_chain import FULL, SHORT, encode_line
 from server.home import Home
 from server.store import audit, availability_history, buckets
 from server.store.buckets import DAY_S

@@ -21,8 +21,8 @@ import tomli_w
 from fl.journal import events
 from fl.journal.event_log import EVENTS, read
 from fl.policy.templates import PRESETS
-from fl.system.ports import free_port
-from fl.system.processes import Group, python
+from fl.system.network.ports import free_port
+from fl.system.processes.supervision import Group, python
 from server.client import Client
 from server.home import Home
 from server.registry import join_tokens

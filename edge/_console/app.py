@@ -12,11 +12,11 @@ from edge._console import egress, guard, page, pages, sign_in, studies
 from edge._console.sessions import Sessions
 from edge._console.worker import Workers
 from edge.home import Home, _ConsoleSettings
-from fl._web import layout
-from fl._web.answers import MemoryAnswers
-from fl._web.drafts import MemoryDrafts
-from fl._web.forms import StaleFormError
-from fl._web.security import Security
+from fl.web import layout
+from fl.web.answers import MemoryAnswers
+from fl.web.drafts import MemoryDrafts
+from fl.web.forms import StaleFormError
+from fl.web.security import Security
 
 ROUTERS = (sign_in.router, studies.router, pages.router, egress.router)
 STATIC_FILES = {

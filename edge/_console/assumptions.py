@@ -1,4 +1,4 @@
-"""The state that each form assumes, for its page and for its route. See ``fl._web.forms``."""
+"""The state that each form assumes, for its page and for its route. See ``fl.web.forms``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from edge.approvals import _removed, store
 from edge.egress import _pause
 from edge.home import Home
-from fl._web.forms import State
+from fl.web.forms import State
 
 if TYPE_CHECKING:
     from edge.approvals._review import Review

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives import hashes
 
 from edge.home import Home
 from fl.link.certificates import for_loopback
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 KEY = Path("keys/console.key")
 CERTIFICATE = Path("console/tls.pem")

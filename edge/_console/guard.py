@@ -1,7 +1,7 @@
 """The checks that every request passes before it reaches a route: host, origin, size, session, CSRF token and role.
 
 A route finds the session in ``request.state.session``, and a form in ``request.state.form``. The guard takes the steps
-of ``fl._web.forms`` for every form, except for comparing the state, which the route does under its own lock.
+of ``fl.web.forms`` for every form, except for comparing the state, which the route does under its own lock.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from edge._console.sessions import Session
 from edge._shell import owner_command
 from edge.egress import lost_state
 from edge.home import split_address
-from fl._web.answers import MemoryAnswers
-from fl._web.forms import Form
 from fl.errors import ConfigError, FLError, InputError
-from fl.system._loopback import is_loopback
+from fl.system.network.loopback import is_loopback
+from fl.web.answers import MemoryAnswers
+from fl.web.forms import Form
 
 log = logging.getLogger(__name__)
 

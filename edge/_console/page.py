@@ -15,12 +15,12 @@ from edge._shell import owner_command
 from edge.approvals._code import visible
 from edge.egress import _pause
 from edge.home import Home
-from fl._web import layout
-from fl._web.drafts import Drafts
-from fl._web.forms import Form, HiddenFields
 from fl.errors import FLError
 from fl.policy.loader import Policy
 from fl.report.render import templates
+from fl.web import layout
+from fl.web.drafts import Drafts
+from fl.web.forms import Form, HiddenFields
 
 
 def home_of(request: Request) -> Home:

@@ -10,9 +10,9 @@ from edge._console import assumptions
 from edge.approvals import decisions, store
 from edge.approvals._summary import StudySummary
 from edge.home import Home
-from fl._web.forms import Change, Form, StaleFormError, State
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
+from fl.web.forms import Change, Form, StaleFormError, State
 
 if TYPE_CHECKING:
     from edge.approvals._review import Review

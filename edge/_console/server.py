@@ -12,11 +12,11 @@ import uvicorn
 from edge._console import app, users
 from edge.home import Home, _ConsoleSettings, split_address
 from fl.errors import ConfigError
-from fl.serving._credentials import Certificate
 from fl.serving.connections import BoundedProtocol
-from fl.system import _liveness
+from fl.serving.credentials import Certificate
 from fl.system.logs import log_records
-from fl.system.processes import interrupt_on_signals
+from fl.system.processes import liveness
+from fl.system.processes.supervision import interrupt_on_signals
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class Console(uvicorn.Server):
     async def on_tick(self, counter: int) -> bool:
         """Send the heartbeat, close stalled connections, and load a renewed certificate."""
         if counter % TICKS_PER_CHECK == 0:
-            _liveness.beat(_liveness.MAIN)
+            liveness.beat(liveness.MAIN)
             for connection in list(self.server_state.connections):
                 assert isinstance(connection, BoundedProtocol)
                 connection.enforce_deadline(time.monotonic())

@@ -22,9 +22,9 @@ from edge.approvals import _binding, _removed, decisions, history, states, store
 from edge.approvals._summary import StudySummary
 from edge.egress import _withheld
 from edge.home import Home
-from fl._web.forms import StaleFormError
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, InputError
+from fl.web.forms import StaleFormError
 
 router = APIRouter()
 

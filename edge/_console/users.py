@@ -25,9 +25,9 @@ from edge.status.console_users import read_all as read_all
 from fl import console
 from fl.config import check_range
 from fl.errors import ConfigError, StorageError
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
 
 TOKEN_PREFIX = "flsite_"  # noqa: S105
 MAX_NAME_CHARS = 64

@@ -35,7 +35,7 @@ def activity(home: Home) -> dict[str, Any]:
     from edge.link.show import rows, status_now
     from edge.serving import owner
     from edge.serving._summary import serving_summary
-    from fl.config._records import as_record
+    from fl.config.records import as_record
     from fl.policy.loader import Policy
 
     status = as_record(SiteStatus, status_now(home))

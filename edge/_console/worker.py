@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fl.errors import FLError, ProcessError, TaskError
-from fl.system import _cgroup, _liveness
-from fl.system.processes import describe_status, python
+from fl.system.machine import cgroup
+from fl.system.processes import liveness
+from fl.system.processes.supervision import describe_status, python
 
 if TYPE_CHECKING:
     from fastapi import Request
@@ -82,7 +83,7 @@ def without_records(err: Exception) -> FLError:
 
 
 async def _run(job: bytes) -> Any:
-    env = {key: value for key, value in os.environ.items() if key != _liveness.SOCKET_ENV_VAR}
+    env = {key: value for key, value in os.environ.items() if key != liveness.SOCKET_ENV_VAR}
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         *python(__name__, str(os.getpid())), stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.DEVNULL, env=env
@@ -94,7 +95,7 @@ async def _run(job: bytes) -> Any:
                 os.kill(process.pid, signal.SIGKILL)
 
     try:
-        with _cgroup.MemoryGuard(kill, margins=MEMORY_MARGINS):
+        with cgroup.MemoryGuard(kill, margins=MEMORY_MARGINS):
             output, _ = await process.communicate(job)
     finally:
         kill()

@@ -10,8 +10,8 @@ from pathlib import Path
 from edge._notify.notifier import Notifier
 from edge.home import Home
 from edge.status import _deliveries
-from fl.system import _liveness
 from fl.system.logs import log_records
+from fl.system.processes import liveness
 
 WATCH_INTERVAL_S = 5.0
 POLL_INTERVAL_S = 60.0
@@ -30,7 +30,7 @@ def main() -> None:
         notifier.poll()
         deadline = time.monotonic() + POLL_INTERVAL_S
         while time.monotonic() < deadline:
-            _liveness.beat(_liveness.MAIN, patience=_liveness.BACKGROUND)
+            liveness.beat(liveness.MAIN, patience=liveness.BACKGROUND)
             time.sleep(WATCH_INTERVAL_S)
             if _studies_version(home) != version:
                 break

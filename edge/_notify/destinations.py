@@ -11,11 +11,11 @@ import httpx
 from edge._notify.events import digest
 from edge.home import Home, SiteFile
 from edge.status import _deliveries
-from fl._notify import email, site_settings, webhook
-from fl._notify.messages import OwnerMessage, Receipt
-from fl._notify.settings import EmailConfig, WebhookConfig
-from fl._notify.site_settings import NotifySettings
 from fl.errors import ConfigError, FLError
+from fl.notify import email, site_settings, webhook
+from fl.notify.messages import OwnerMessage, Receipt
+from fl.notify.settings import EmailConfig, WebhookConfig
+from fl.notify.site_settings import NotifySettings
 from fl.system.files import read_secret
 
 Config = TypeVar("Config", EmailConfig, WebhookConfig)

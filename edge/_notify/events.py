@@ -11,8 +11,8 @@ from edge.approvals import store
 from edge.home import Home
 from edge.link import _upkeep
 from edge.status import console_users
-from fl._notify.site_settings import Kind
 from fl.errors import RefusedError
+from fl.notify.site_settings import Kind
 from fl.policy.reloading import current
 from fl.privacy.ledger import Ledger
 

@@ -13,11 +13,11 @@ from edge._notify.events import SOURCES, Event
 from edge._notify.history import History
 from edge.home import Home, SiteFile
 from edge.status import _deliveries
-from fl._notify.site_settings import Kind
 from fl.console import human_seconds
 from fl.errors import FLError
-from fl.system import _liveness
-from fl.system._backoff import backoff_s
+from fl.notify.site_settings import Kind
+from fl.system.backoff import backoff_s
+from fl.system.processes import liveness
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class Notifier:
                 log.warning("cannot check for %s: %s", kind, err)
                 continue
             for subscription in subscriptions:
-                _liveness.beat(_liveness.MAIN, patience=_liveness.BACKGROUND)
+                liveness.beat(liveness.MAIN, patience=liveness.BACKGROUND)
                 subscription.deliver(events)
 
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from edge._notify.events import Event, digest
 from edge._shell import owner_command
 from edge.home import SiteFile
-from fl._notify.messages import OwnerMessage
-from fl._notify.site_settings import Kind
+from fl.notify.messages import OwnerMessage
+from fl.notify.site_settings import Kind
 
 
 def compose(site: SiteFile, kind: Kind, events: Sequence[Event], now_s: float) -> OwnerMessage:

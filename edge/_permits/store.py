@@ -28,7 +28,7 @@ from edge.request import SiteRequest
 from edge.spool import _kept_replies
 from edge.status import _work_directories
 from fl.config import load, to_dict
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.data.access import DataAccess
 from fl.errors import FLError
 from fl.flower.records import RunFileJob
@@ -36,8 +36,8 @@ from fl.policy import upgrade
 from fl.policy.loader import Policy
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 if TYPE_CHECKING:
     from edge._permits.permit import Permit

@@ -8,18 +8,18 @@ from edge.approvals._checkable_task import checkable_task
 from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.data.access import DataAccess
 from fl.errors import FLError, InputError, RefusedError
-from fl.policy import _restrictions
-from fl.policy._request import DecodedRequest, is_fit_request
+from fl.policy import restrictions
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.request import DecodedRequest, is_fit_request
 from fl.protocol.operations import operation_of, privacy_terms
 from fl.tasks.base import Site
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.registry._unloaded import UnloadedTask
 from fl.tasks.registry.columns import columns_of
+from fl.tasks.registry.unloaded import UnloadedTask
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,10 +39,10 @@ def recheck(
         InputError: If a new task would refuse the request.
     """
     if request.job is None:
-        return _restrictions.recheck_app(after.policy, before.policy)
+        return restrictions.recheck_app(after.policy, before.policy)
     try:
         job = _decode(home, request, dataset, after)
-        key = _restrictions.recheck(job, before.policy, rows=rows, has_base=bool(request.job.task.get("base")))
+        key = restrictions.recheck(job, before.policy, rows=rows, has_base=bool(request.job.task.get("base")))
     except InputError:
         raise
     except (FLError, TypeError, ValueError, LookupError, AttributeError) as err:
@@ -88,7 +88,7 @@ def _narrowed_offer(request: SiteRequest, dataset: Dataset, before: Limits, afte
     columns = columns_of(request.job.task)
     if columns is not None:
         return "the dataset's columns" if after.access.unlisted(columns, dataset.task) else ""
-    if _restrictions.is_narrower(before.access.columns, after.access.columns):
+    if restrictions.is_narrower(before.access.columns, after.access.columns):
         return "the dataset's columns"
     is_fit = is_fit_request(request.job.request)
     return "[analyses]" if is_fit and before.policy.analyses != after.policy.analyses else ""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fl.errors import ConfigError, RefusedError
-from fl.tasks.weights import _sent_base
-from fl.tasks.weights._sent_base.description import Description
+from fl.tasks.weights import sent_base
+from fl.tasks.weights.sent_base.description import Description
 
 if TYPE_CHECKING:
     from edge.request import SiteRequest
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def of_request(request: SiteRequest) -> Description | None:
     """Return the description of a request's base, if it sends one; raises ``RefusedError`` if it is invalid."""
     has_task = request.job is not None and isinstance(request.job.task, dict)
-    digest = _sent_base.digest_of(request.job.task) if request.job and has_task else ""
+    digest = sent_base.digest_of(request.job.task) if request.job and has_task else ""
     if not digest:
         return None
     try:

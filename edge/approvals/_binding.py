@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from edge.approvals import store
 from edge.home import Home
 from fl.errors import ConfigError
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
 
 
 class ChangedError(ConfigError):

@@ -8,7 +8,7 @@ from typing import Any
 from fl.tasks import registry
 from fl.tasks.base import Task
 from fl.tasks.builtin.tabular_data import TableOptions
-from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.registry.unloaded import UnloadedTask
 
 
 def checkable_task(settings: Mapping[str, Any]) -> Task:

@@ -19,10 +19,10 @@ import tomli_w
 from edge.approvals import store
 from edge.approvals.store import Entry
 from edge.home import Home
-from fl.config._project import manifest
 from fl.errors import ConfigError, FLError
 from fl.flower import signing
-from fl.system._file_errors import reading
+from fl.projects import manifest
+from fl.system.files.file_errors import reading
 
 MAX_DIFF_LINES = 5000
 """A longer file is shown as replaced entirely, because comparing lines can take quadratic time."""
@@ -193,7 +193,7 @@ def lines_of(text: str) -> list[str]:
 
 
 def _task_root(contents: Mapping[str, bytes]) -> str:
-    """Return ``src/`` if the site looks there before the installed packages; see ``fl.config._import_path``."""
+    """Return ``src/`` if the site looks there before the installed packages; see ``fl.projects.import_path``."""
     try:
         project = manifest.of_files(contents)
     except ConfigError:

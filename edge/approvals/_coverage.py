@@ -14,7 +14,7 @@ from edge.approvals._records import LOST, SUSPENDED, Assessment, Coverage, Stand
 from edge.approvals.store import Entry
 from edge.datasets import _removals
 from edge.home import Home
-from fl.data import _row_rule
+from fl.data import row_rule
 from fl.errors import FLError
 from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET
@@ -44,7 +44,7 @@ class Need:
 
     def with_row_rule(self, entry: Entry) -> Need:
         """Add R's row rule if a study's scope lacks it. The owner's signature fixes a scope, but not its coverage."""
-        columns = () if entry.scope.row_rule else _row_rule.nullable_in_task(entry.scope.settings)
+        columns = () if entry.scope.row_rule else row_rule.nullable_in_task(entry.scope.settings)
         if not columns:
             return self
         text = f"the fit also uses rows without {' or '.join(columns)}, where the formula's terms are defined"

@@ -18,15 +18,15 @@ from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest, asked_by
 from fl.config import load
-from fl.config._task_specs import kinds_in, tables_of
+from fl.config.task_specs import kinds_in, tables_of
 from fl.data.column_mapping import as_values
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RefusedError
 from fl.flower.records import RunFileJob
-from fl.policy import _selections
-from fl.policy._request import is_fit_request
+from fl.policy import row_selections
 from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
+from fl.policy.request import is_fit_request
 from fl.policy.site_checks import app_gap
 from fl.protocol.approval import UNMASKED_RESULTS
 from fl.protocol.operations import CheckData, operation_of
@@ -66,7 +66,7 @@ class Gaps:
     active: list[str]
     idle: list[str]
     """Gaps that concern only other requests of the study."""
-    undeclared: tuple[_selections.Selection, ...]
+    undeclared: tuple[row_selections.Selection, ...]
 
 
 def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
@@ -169,25 +169,25 @@ def plain_texts(keys: Iterable[str]) -> list[str]:
     return [key.removeprefix(_PLAIN) for key in keys if key.startswith(_PLAIN)]
 
 
-def of_selections(undeclared: Iterable[_selections.Selection], dataset: Dataset) -> Iterator[str]:
+def of_selections(undeclared: Iterable[row_selections.Selection], dataset: Dataset) -> Iterator[str]:
     """Yield a gap for each undeclared selection."""
     for selection in undeclared:
         parts = {_key(part): f"{part.description}, which is not declared" for part in _divide(selection, dataset)}
         yield Gap.of(f"{selection.description}, which is not declared", parts)
 
 
-def _divide(selection: _selections.Selection, dataset: Dataset) -> list[_selections.Selection]:
+def _divide(selection: row_selections.Selection, dataset: Dataset) -> list[row_selections.Selection]:
     """Divide a list into its undeclared values, because a run may drop some, and the owner may withdraw another."""
     key = "task.categories" if selection.key == "task.split_categories" else selection.key  # as in the scope
     if key not in _VALUE_LISTS:
         return [selection]
-    rule = _selections.SELECTING[key.removeprefix("task.")]
-    parts = [_selections.Selection(key, selection.column, [value]) for value in as_values(selection.value)]
+    rule = row_selections.SELECTING[key.removeprefix("task.")]
+    parts = [row_selections.Selection(key, selection.column, [value]) for value in as_values(selection.value)]
     return [part for part in parts if not rule.is_declared(part, dataset.allow)] or [selection]
 
 
-def _key(selection: _selections.Selection) -> str:
-    if selection.key == _selections.HOLDOUT:  # the scope binds the holdout, of which a request may use a part
+def _key(selection: row_selections.Selection) -> str:
+    if selection.key == row_selections.HOLDOUT:  # the scope binds the holdout, of which a request may use a part
         return selection.key
     value = json.dumps([selection.column, selection.value], sort_keys=True, default=str)
     return f"{selection.key}:{hashlib.sha256(value.encode()).hexdigest()[:32]}"
@@ -267,14 +267,14 @@ def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:
     return gaps
 
 
-def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[_selections.Selection, ...]:
+def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[row_selections.Selection, ...]:
     """Return the selections that wait for the owner. The gate refuses a request without the declared protection."""
-    if not request.job or _selections.allows_any(policy):
+    if not request.job or row_selections.allows_any(policy):
         return ()
     try:
-        found = _selections.selections_of(request.job.task, request.split)
+        found = row_selections.selections_of(request.job.task, request.split)
         access = dataset.access(policy)
-        return _selections.undeclared(found, policy, access, dataset.task, is_private=is_private(request))
+        return row_selections.undeclared(found, policy, access, dataset.task, is_private=is_private(request))
     except ConfigError as err:
         raise RefusedError(f"the request is invalid: {err.message}") from err
     except (TypeError, ValueError, RecursionError, OverflowError) as err:

@@ -21,8 +21,8 @@ from edge.home import Home
 from fl.secagg import differencing
 from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 from fl.system.text import counted
 
 COHORT = "cohort"

@@ -20,10 +20,9 @@ from edge.approvals import logged_files
 from edge.approvals._records import FORMAT
 from edge.home import Home
 from fl.errors import FLError, StorageError
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
 
 FILE = "datasets.json"
 

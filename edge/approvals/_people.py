@@ -13,17 +13,17 @@ from edge.approvals._refusals import Refusal
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
 from edge.home import Home
-from fl.analyses._study import Study
 from fl.analyses.kaplan_meier import KaplanMeier
+from fl.analyses.study import Study
 from fl.config import load
-from fl.config._task_specs import kinds_in
-from fl.data import _row_rule, data_warnings
-from fl.data._declarations import Declarations
+from fl.config.task_specs import kinds_in
+from fl.data import data_warnings, row_rule
 from fl.data.column_mapping import SiteTask
+from fl.data.declarations import Declarations
 from fl.data.holdout import Holdout, holdout_of
 from fl.errors import FLError, TaskError
-from fl.policy._selections import COMPLETE_CASES, EXPRESSIONS, HOLDOUT, Selection, selections_of
 from fl.policy.loader import Policy
+from fl.policy.row_selections import COMPLETE_CASES, EXPRESSIONS, HOLDOUT, Selection, selections_of
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.interface.site import Site
 
@@ -237,7 +237,7 @@ class _Source:
 
     def refusals(self) -> list[Refusal]:
         with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
-            site = self.site(_row_rule.BY_TERM)
+            site = self.site(row_rule.BY_TERM)
             task = _parts(self.scope)[0].task
             return list(_refusals.find(self.policy, self.scope, site, lambda: _rows.read(task, site)))
         return []
@@ -272,7 +272,7 @@ def _count_itself(people: People, source: _Source) -> list[Reading]:
 
     for part, rule in _variants(scope, _withheld(people.refusals)):
         task = part.task
-        suffix = ", if all incomplete rows are dropped" if rule == _row_rule.BY_COLUMN else ""
+        suffix = ", if all incomplete rows are dropped" if rule == row_rule.BY_COLUMN else ""
         what = _label(part.analysis, part.subgroup) + suffix
         people.add(what, itself(task, rule), part, is_total=True)
         if people.counts[-1].not_counted:
@@ -349,9 +349,9 @@ def _variants(scope: Scope, withheld: Container[str] = ()) -> Iterator[tuple[_Pa
     for part in _parts(scope):
         if part.variable in withheld:
             continue
-        yield part, _row_rule.BY_TERM
-        if _row_rule.nullable_in_task(part.task):
-            yield part, _row_rule.BY_COLUMN
+        yield part, row_rule.BY_TERM
+        if row_rule.nullable_in_task(part.task):
+            yield part, row_rule.BY_COLUMN
 
 
 def _parts(scope: Scope) -> list[_Part]:

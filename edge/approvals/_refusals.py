@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator
 from edge.approvals._rows import Reading
 from edge.approvals.scope import Scope
 from fl.analyses import Analysis
-from fl.analyses._study import Study
-from fl.config._fields import field_values
-from fl.config._task_specs import ANALYSES
+from fl.analyses.study import Study
+from fl.config.fields import field_values
+from fl.config.task_specs import ANALYSES
 from fl.data.holdout import Holdout
 from fl.policy import analysis_checks, minimums
-from fl.policy._request import DecodedRequest
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.request import DecodedRequest
 from fl.protocol.operations import CheckData
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.errors import PolicyError

@@ -15,18 +15,18 @@ import numpy.typing as npt
 
 from edge.approvals import _terms
 from fl.analyses import Analysis
-from fl.analyses._table_one import TableOne
 from fl.analyses.cox import Cox
 from fl.analyses.kaplan_meier import KaplanMeier
+from fl.analyses.table_one import TableOne
 from fl.arrays import F64, I64
-from fl.data import _people, identities, tables
-from fl.data._expressions import Compiler
-from fl.data._grammar import parse
+from fl.data import identities, people_counts, tables
+from fl.data.expressions import Compiler
+from fl.data.grammar import parse
 from fl.data.holdout import holdout_of
 from fl.data.tables import words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.errors import TaskError
-from fl.policy._selections import expressions
+from fl.policy.row_selections import expressions
 from fl.tasks import registry
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular_data import TabularData
@@ -124,7 +124,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         if parts_N:  # the strata that a formula derives are reviewed with the formula
             strata_N = np.unique(identities.hash_columns(parts_N, len(used_N)), return_inverse=True)[1]
             people_N = found.rows_N if found.people_N is None else found.people_N
-            sizes = _people.count(strata_N[used_N], np.unique(people_N[used_N], return_inverse=True)[1])
+            sizes = people_counts.count(strata_N[used_N], np.unique(people_N[used_N], return_inverse=True)[1])
             smallest = np.where(sizes > 0, sizes, np.inf).argmin()
             found.levels["task.strata"] = {"smallest stratum": strata_N == smallest}
     holdout = holdout_of(site.split)

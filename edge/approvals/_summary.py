@@ -11,12 +11,12 @@ from edge.approvals import reasons
 from edge.approvals._quoting import quote
 from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
-from fl.config._project import script
-from fl.config._task_specs import kinds_in, tables_of
+from fl.config.task_specs import kinds_in, tables_of
 from fl.config.time_windows import find_zone
-from fl.data import _row_rule
+from fl.data import row_rule
 from fl.policy.analyses import _BY_SITE, DISCLOSES
 from fl.policy.loader import Policy
+from fl.projects import script
 from fl.protocol.protection import MinimumProtection
 
 MAX_TITLE_CHARS = 80
@@ -119,7 +119,7 @@ def reveals_site(entry: Entry) -> bool:
 
 
 def _describe_row_rule(entry: Entry) -> str | None:
-    if not (columns := _row_rule.nullable_in_task(entry.scope.settings)):
+    if not (columns := row_rule.nullable_in_task(entry.scope.settings)):
         return None
     return (
         f"rows without {' or '.join(columns)} are used where the formula's terms are defined; the centre may also "

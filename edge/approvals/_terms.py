@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping
 import numpy as np
 
 from fl.arrays import F64
-from fl.data._expressions import CATEGORY, CONDITION, Compiler
-from fl.data._grammar import Node, quote
+from fl.data.expressions import CATEGORY, CONDITION, Compiler
+from fl.data.grammar import Node, quote
 from fl.errors import ConfigError
-from fl.tasks.builtin._filter import Mask
+from fl.tasks.builtin.row_filter import Mask
 
 SHARE = 0.9
 """The rows with this share of a number's squared deviations decide its coefficient nearly alone."""

@@ -15,14 +15,14 @@ from edge.approvals._records import Coverage
 from edge.approvals.store import Decision, Entry
 from edge.egress.entries import describe_owner
 from edge.home import Home
-from fl.config._lines import is_one_line
+from fl.config.lines import is_one_line
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.signatures import PINNED
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.identity import Identity
-from fl.system._formatting import one_line
+from fl.system.formatting import one_line
 
 if TYPE_CHECKING:
     from edge.approvals._people import People

@@ -16,10 +16,10 @@ from edge.approvals.scope import Scope, task_settings
 from edge.approvals.store import Entry, StoreFullError
 from fl.causes import Cause
 from fl.config import to_dict
-from fl.data import _row_rule
+from fl.data import row_rule
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError
-from fl.policy import _selections
-from fl.policy._request import is_fit_request
+from fl.policy import row_selections
+from fl.policy.request import is_fit_request
 from fl.protocol.approval import PENDING, UNMASKED_RESULTS, probe_interval_s
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.registry.columns import columns_of
@@ -63,7 +63,7 @@ def decide(
     *,
     idle_gaps: Sequence[str] = (),
     now_s: float | None = None,
-    undeclared: Sequence[_selections.Selection] = (),
+    undeclared: Sequence[row_selections.Selection] = (),
     is_repeat: bool = False,
 ) -> Approval:
     """Return the permission for a request, and store its study for the owner.
@@ -92,7 +92,7 @@ def decide(
     history = _identity.peek(home) if is_repeat else _identity.current(home)
     need = _coverage.of_gaps(home, [*gaps, *idle_gaps], dataset.name, history)
     needs_approval = bool(gaps) or policy.approvals.every_study
-    needs_holdout = any(it.key == _selections.HOLDOUT for it in undeclared)
+    needs_holdout = any(it.key == row_selections.HOLDOUT for it in undeclared)
     known = _find(home, scope, need, now_s, needs_holdout=needs_holdout)
     standing: Standing = "pending" if needs_approval else "allowed"
     if known and (kept := [gap for gap in idle_gaps if gap in known.gaps]):
@@ -125,7 +125,7 @@ def decide(
         is_unmasked = _gaps.UNMASKED in need.items and not entry.decision
         causes = [UNMASKED_RESULTS] if is_unmasked else []
         if undeclared:
-            causes.append(_selections.explain(undeclared))
+            causes.append(row_selections.explain(undeclared))
         why = f": {'; '.join(causes)}" if causes else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
         reason = f"{PENDING} of study {entry.id}{again}{why}"
@@ -181,7 +181,7 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
                 settings=task_settings(job.task),
                 columns=columns_of(job.task),
                 protection=json.dumps(to_dict(protection), sort_keys=True),
-                row_rule=_row_rule.BY_TERM if _row_rule.nullable_in_task(job.task) else None,
+                row_rule=row_rule.BY_TERM if row_rule.nullable_in_task(job.task) else None,
             )
             if base := _base.of_request(request):
                 scope = dataclasses.replace(scope, base=dataclasses.asdict(base))
@@ -198,11 +198,11 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
 def _bound(scope: Scope, request: SiteRequest, dataset: Dataset) -> Scope:
     """Add what else decides disclosure. A fit whose centre states no output control may have none."""
     assert request.job
-    selections = _selections.selections_of(request.job.task, request.split)
+    selections = row_selections.selections_of(request.job.task, request.split)
     return dataclasses.replace(
         scope,
         mapping=to_dict(dataclasses.replace(dataset.task, encoding=None)),  # it changes no value's meaning
-        holdout=next((it.value for it in selections if it.key == _selections.HOLDOUT), None),
+        holdout=next((it.value for it in selections if it.key == row_selections.HOLDOUT), None),
         min_cell=request.min_cell or (1 if is_fit_request(request.job.request) else None),
     )
 

@@ -9,7 +9,7 @@ from edge.approvals import _gaps, store
 from edge.home import Home, SiteFile
 from edge.request import asked_by
 from fl.policy.loader import Policy
-from fl.system import confinement, task_confinement
+from fl.system.confinement import centre_confinement, task_confinement
 
 _UNCONFINED = (
     "It runs with the site's own account, can read the site's keys and all its datasets, can change the policy, the "
@@ -37,7 +37,7 @@ def describe(site: SiteFile, policy: Policy) -> str:
         loopback = "This account cannot create a network namespace, so training in several processes needs the network."
     grant = "whenever it asks" if policy.apps.network else "only if the owner approves that"
     return (
-        f"Custom code is confined by Landlock (ABI {confinement.landlock_abi()}) and seccomp. It reads its dataset, "
+        f"Custom code is confined by Landlock (ABI {centre_confinement.landlock_abi()}) and seccomp. It reads its dataset, "
         "its project, the installed software and base models, and writes its own directories. It gets the network "
         f"{grant}. {loopback}"
     )

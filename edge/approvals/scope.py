@@ -9,8 +9,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from fl.config._fields import field_values
-from fl.config._task_specs import spec_of
+from fl.config.fields import field_values
+from fl.config.task_specs import spec_of
 from fl.data.holdout import Holdout
 
 _DEFAULT_MIN_CELL = 5
@@ -44,7 +44,7 @@ class Scope:
     min_cell: int | None = None
     """The lowest ``analysis.min_cell``; ``None`` if the request is not part of a fit."""
     row_rule: Literal["terms"] | None = None
-    """Set under any policy if the rules of ``fl.data._row_rule`` can differ. See ``_coverage.Need.with_row_rule``."""
+    """Set under any policy if the rules of ``fl.data.row_rule`` can differ. See ``_coverage.Need.with_row_rule``."""
     base: Mapping[str, Any] | None = None
     """The digest, files and chat templates of the base model that the run sends, if any."""
 

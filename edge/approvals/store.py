@@ -37,15 +37,15 @@ from edge.approvals import _holds, _relation
 from edge.approvals._records import LOST, SUSPENDED, Assessment, Coverage, Notes, Standing
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
-from fl.config._records import as_record
+from fl.config.records import as_record
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.policy.signatures import PINNED
 from fl.protocol.study import Study
 from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify
 from fl.secagg.storage import read_public_key
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 MAX_UNDECIDED = 100
 """The limit on studies that need a decision, and separately on those that the policy allows."""

@@ -9,7 +9,7 @@ import fnmatch
 from collections.abc import Iterable
 from pathlib import PurePath
 
-from fl.worker._update_slot import PREFIX
+from fl.worker.update_slot import PREFIX
 
 FORMAT = 1
 METADATA, END = "site-backup.json", "site-backup.end"

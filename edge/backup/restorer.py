@@ -32,9 +32,8 @@ from fl.config import read_toml
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError
 from fl.secagg.storage import AUTHORITY
-from fl.system import archives
-from fl.system._file_errors import writing
-from fl.system.files import Lock, open_atomic, sync_directory, timestamped_path, write_atomic
+from fl.system.files import Lock, archives, open_atomic, sync_directory, timestamped_path, write_atomic
+from fl.system.files.file_errors import writing
 from fl.system.text import counted
 
 Say = Callable[[str], None]

@@ -26,7 +26,7 @@ from edge.home import Home, SiteFile
 from fl import __version__
 from fl.errors import BusyError, ConfigError, StorageError
 from fl.privacy.ledger import is_ledger_file, ledger_paths
-from fl.system import archives
+from fl.system.files import archives
 
 _TRIES = 50
 _IN_MEMORY_BYTES = 64 << 10

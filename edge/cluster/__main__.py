@@ -18,7 +18,7 @@ from edge.cluster.owner_files import link_policy
 from edge.home import Home
 from fl import console
 from fl.errors import FLError
-from fl.system import _liveness
+from fl.system.processes import liveness
 
 POLL_S = 5.0
 RETRY_S = 30.0
@@ -46,7 +46,7 @@ def _watch_policy(home: Home, duration_s: float) -> None:
     """Keep the policy's link up to date for some time."""
     until = time.monotonic() + duration_s
     while time.monotonic() < until:
-        _liveness.beat("policy", patience=_liveness.BLOCKING)
+        liveness.beat("policy", patience=liveness.BLOCKING)
         try:
             link_policy(home)
         except FLError as err:

@@ -25,8 +25,8 @@ from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.policy import loss
 from fl.privacy.ledger import FILE, HEAD, is_ledger_file, ledger_paths
-from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
+from fl.system.files.modes import restore_modes
 
 EGRESS_HEAD = "egress-head.json"
 

@@ -16,8 +16,8 @@ from edge.home import Home
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.policy import loss
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
 """The policy in the owner's ConfigMap; see ``helm/CONTRACT.md``."""

@@ -8,9 +8,9 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import FLError
-from fl.system import portable
+from fl.system.machine import portable
 
 if TYPE_CHECKING:
     from edge.status.selftest import Check

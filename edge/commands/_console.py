@@ -10,8 +10,8 @@ import typer
 
 from edge.commands.options import HomeOption, upgraded_home_of
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.errors import BusyError
 
 if TYPE_CHECKING:

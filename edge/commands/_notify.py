@@ -7,8 +7,8 @@ import time
 import typer
 
 from edge.commands.options import HomeOption, home_of
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.errors import ConfigError, FLError
 
 app = typer.Typer(help="Test the notifications to the site's owner.", no_args_is_help=True)

@@ -75,7 +75,7 @@ def restore(
     fl site confirm, and each approval must be given again.
     """
     from edge.backup import restorer
-    from fl.system._file_errors import reading
+    from fl.system.files.file_errors import reading
 
     with contextlib.ExitStack() as stack:
         if file == _PIPE and sys.stdin.isatty():

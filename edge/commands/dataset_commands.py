@@ -14,8 +14,8 @@ import typer
 
 from edge.commands.options import HomeOption, KeyOption, home_of, upgraded_home_of
 from fl import console
-from fl.commands._options import AsJson, Encoding, PasswordFile
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson, Encoding, PasswordFile
+from fl.commands.output import print_rows
 from fl.config import to_dict, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError

@@ -14,7 +14,7 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
 

@@ -9,7 +9,7 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 
 if TYPE_CHECKING:
     from edge.home import Home
@@ -123,6 +123,6 @@ def reset_baseline(alias: AliasArgument, home: HomeOption = None) -> None:
 def _is_running(home: Home) -> bool:
     from edge.link._site_status import SiteStatus
     from edge.link.show import status_now
-    from fl.config._records import as_record
+    from fl.config.records import as_record
 
     return as_record(SiteStatus, status_now(home)).is_running

@@ -11,8 +11,8 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
 

@@ -13,7 +13,7 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson, PasswordFile
+from fl.commands.options import AsJson, PasswordFile
 from fl.config import read_toml
 from fl.errors import ConfigError, InputError
 

@@ -8,7 +8,7 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import ConfigError
 
 OnlyPrivate = Annotated[
@@ -30,7 +30,7 @@ def privacy_spent(context: typer.Context, home: HomeOption = None, as_json: AsJs
         return
     from edge.reports._privacy_budget import budget_summary
     from edge.reports.privacy import describe, populations, rows
-    from fl.config._records import as_dict
+    from fl.config.records import as_dict
 
     site = home_of(home)
     reports = {population: budget_summary(site, population) for population in populations(site)}

@@ -10,10 +10,10 @@ import typer
 
 from edge.commands._conformance import report_checks
 from edge.commands.options import HomeOption, PolicyOption, home_of
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.errors import ConfigError
-from fl.system import portable
+from fl.system.machine import portable
 
 
 def run(
@@ -55,7 +55,7 @@ def status(
     from edge.link.show import rows, status_now
     from edge.serving import owner
     from edge.serving._summary import serving_summary
-    from fl.config._records import as_record
+    from fl.config.records import as_record
     from fl.link.waits import kind_of
 
     document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote

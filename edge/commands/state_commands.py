@@ -10,13 +10,13 @@ import typer
 
 from edge.commands.options import HomeOption, home_of
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
 from fl.protocol.study import DEFAULT_DATASET
-from fl.system._trees import remove_tree
-from fl.system.disk import size_bytes
+from fl.system.files.disk import size_bytes
+from fl.system.files.trees import remove_tree
 
 if TYPE_CHECKING:
     from edge.runner._data_versions import StoredVersions

@@ -13,7 +13,7 @@ import typer
 
 from edge.commands.options import HomeOption, upgraded_home_of
 from fl import console
-from fl.commands._options import AsJson, PasswordFile
+from fl.commands.options import AsJson, PasswordFile
 from fl.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Decides when a file transfer needs several connections (``fl.link._stripes``), and opens them.
+"""Decides when a file transfer needs several connections (``fl.link.stripes``), and opens them.
 
 A transfer starts on the link's own connection. If its rate stops growing at about one kernel buffer per round trip,
 the rest is striped, and so are later large transfers. No setting of the kernel is read, because the smallest buffer
@@ -17,7 +17,7 @@ from typing import Any
 
 import grpc
 
-from fl.link import _stripes
+from fl.link import stripes
 from fl.link.chunks import stub_of
 from fl.link.link_pb2 import FileAsk, FileState
 
@@ -158,8 +158,8 @@ class _Stub:
     def __init__(self, stubs: list[Any]) -> None:
         self._stubs = stubs
 
-    def GetFile(self, ask: FileAsk, timeout: float | None = None) -> _stripes.Download:  # noqa: N802
-        return _stripes.Download(self._stubs, ask, timeout)
+    def GetFile(self, ask: FileAsk, timeout: float | None = None) -> stripes.Download:  # noqa: N802
+        return stripes.Download(self._stubs, ask, timeout)
 
     async def PutFile(self, pieces: AsyncIterator[Any], timeout: float | None = None) -> FileState:  # noqa: N802
-        return await _stripes.upload(self._stubs, pieces, timeout)
+        return await stripes.upload(self._stubs, pieces, timeout)

@@ -36,7 +36,7 @@ from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol import handshake
 from fl.protocol.revocation import METADATA as REVOKED
 from fl.protocol.tags import Tag, has_tag
-from fl.system._backoff import backoff_s
+from fl.system.backoff import backoff_s
 
 log = logging.getLogger(__name__)
 

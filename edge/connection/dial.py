@@ -13,7 +13,7 @@ from edge.home import SiteFile, split_address
 from fl.errors import ConfigError
 from fl.link import keepalive
 from fl.link.identity import GATEWAY_NAME, sni_names
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 
 SERVER_NAME = "grpc.ssl_target_name_override"
 """Sets both the SNI and the name that the gateway's certificate must contain; gRPC cannot separate them."""

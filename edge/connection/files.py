@@ -46,9 +46,9 @@ from fl.link.files import (
     reuse,
     size_of,
 )
-from fl.system._file_errors import lacks_space, writing
-from fl.system._hashes import FILE_DIGEST, algorithm_of
-from fl.system.digests import _content_digest, is_intact
+from fl.system.files.digests import _content_digest, is_intact
+from fl.system.files.file_errors import lacks_space, writing
+from fl.system.files.hashes import FILE_DIGEST, algorithm_of
 
 log = logging.getLogger(__name__)
 

@@ -18,19 +18,18 @@ from edge.datasets.dataset_paths import path_problem
 from edge.home import Home, SiteFile
 from fl import config
 from fl.config import located, names
-from fl.config._lines import check_line
+from fl.config.lines import check_line
 from fl.config.names import printable
 from fl.config.toml import parse_toml, read_text
-from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
+from fl.data.declarations import Declarations
 from fl.errors import ConfigError, InputError, RefusedError
-from fl.policy import _selections, reloading, signatures
+from fl.policy import reloading, row_selections, signatures
 from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET, check_dataset_name
-from fl.system import state_directory
-from fl.system.encodings import check_encoding
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.encodings import check_encoding
 
 log = logging.getLogger(__name__)
 
@@ -99,7 +98,7 @@ class Dataset:
             names.PROJECT.check(project, key="projects")
         if self.population:
             check_dataset_name(self.population, "population")
-        _selections.check_settings(self.allow)
+        row_selections.check_settings(self.allow)
 
     def allows(self, project: str) -> bool:
         """Return whether a project may use the dataset. A centre that names no project passes only without a list."""

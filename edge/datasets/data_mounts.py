@@ -18,7 +18,7 @@ from edge.datasets._hints import how_to_protect, how_to_reach
 from edge.home import Home, SiteFile
 from fl.config.names import printable
 from fl.errors import NotNowError, RefusedError
-from fl.system import mounts
+from fl.system.machine import mounts
 
 MISSING = "the site's data is not mounted"
 WRITABLE = "the site's data is not mounted read-only"

@@ -26,13 +26,12 @@ from edge.home import Home, SiteFile
 from fl.config import load, read_toml, unknown
 from fl.config.names import printable
 from fl.config.toml import read_text
-from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
+from fl.data.declarations import Declarations
 from fl.errors import ConfigError
 from fl.privacy.ledger import ledger_paths
 from fl.protocol.study import DEFAULT_DATASET, check_dataset_name
-from fl.system import state_directory
-from fl.system.files import Lock, write_atomic
+from fl.system.files import Lock, state_directory, write_atomic
 
 HEADER = """\
 # The datasets that this site offers. Changes apply without a restart.

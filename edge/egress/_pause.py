@@ -16,8 +16,8 @@ from edge.home import Home
 from fl.causes import Cause
 from fl.errors import NotNowError, StorageError
 from fl.protocol.approval import probe_interval_s
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory
+from fl.system.files.file_errors import writing
 
 FILE = "paused"
 LAST_FILE = "last-pause"

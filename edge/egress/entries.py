@@ -16,8 +16,8 @@ from edge.egress import _withheld, ledgers
 from edge.egress.log import Log, open_log, read_head
 from edge.egress.state import PROTECTED, Entry
 from edge.home import Home
-from fl.config._task_specs import kinds_in
 from fl.config.names import printable
+from fl.config.task_specs import kinds_in
 from fl.errors import StorageError
 from fl.protocol.study import DEFAULT_DATASET, MAX_NAME_CHARS, MAX_PURPOSE_CHARS, Study
 

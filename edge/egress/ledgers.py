@@ -12,7 +12,7 @@ from typing import Any
 
 from edge.egress.log import ends_with
 from fl.privacy.ledger import ledger_paths
-from fl.system.hash_chain import decode_line
+from fl.system.files.hash_chain import decode_line
 
 Position = Mapping[str, Any]
 _START: Position = {"lines": 0, "charges": 0, "bytes": 0, "check": ""}

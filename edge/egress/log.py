@@ -26,9 +26,9 @@ from typing import Any, BinaryIO
 
 from edge.egress.state import FORMAT, HEAD, PAGE_BYTES, Entry, Head, Summary
 from fl.errors import StorageError
-from fl.system._handles import open_descriptor, write_all
 from fl.system.files import storage_error, sync_directory, write_atomic
-from fl.system.hash_chain import FULL, decode_line, encode_line
+from fl.system.files.hash_chain import FULL, decode_line, encode_line
+from fl.system.handles import open_descriptor, write_all
 
 logger = logging.getLogger(__name__)
 

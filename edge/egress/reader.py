@@ -21,7 +21,7 @@ from edge.egress import log
 from edge.egress.log import MAX_LINE_BYTES, DamageError
 from edge.egress.state import FORMAT, Entry, Head
 from fl.errors import ConfigError, StorageError
-from fl.system.hash_chain import FULL, decode_line
+from fl.system.files.hash_chain import FULL, decode_line
 
 Progress = Callable[[int, int], None]
 """Receives the number of bytes that were read, and the total."""

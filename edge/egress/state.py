@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from fl.system.hash_chain import decode_line, encode_line
+from fl.system.files.hash_chain import decode_line, encode_line
 
 HEAD = "head.json"
 FORMAT = 1

@@ -32,7 +32,7 @@ from edge.fleet._downloads.catalogue import Catalogue
 from edge.fleet._downloads.client import Client
 from edge.fleet.distros import microk8s
 from edge.fleet.manifest import Kind, Only
-from fl.config import _charts
+from fl.config import charts
 from fl.errors import ConfigError
 
 MAX_PROGRAM_BYTES = 1 << 30
@@ -79,7 +79,7 @@ class Parts:
         self._catalogue = catalogue
         self._scratch = scratch
         self.version = spec.version or fl.__version__
-        chart = self._part("chart", spec.chart or _charts.package("fl-site", scratch), self.version)
+        chart = self._part("chart", spec.chart or charts.package("fl-site", scratch), self.version)
         self.files = [chart, *self._helm(), *self._k3s(), *self._snaps(), *self._gpu(), *self._wheels()]
         self.images = [(image, self._content(image)) for image in (*_pinned_images(spec), *spec.images)]
 

@@ -19,7 +19,7 @@ from typing import Any
 
 from fl import console
 from fl.errors import ProcessError
-from fl.system.processes import Group, python
+from fl.system.processes.supervision import Group, python
 
 START_TIMEOUT_S = 60.0
 TICK_S = 0.2

@@ -22,7 +22,7 @@ from fl.config.toml import read_text
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError
 from fl.protocol import handshake
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 
 JOIN_SECRET = "fl-site-join"  # noqa: S105 - the name of a Secret
 IDENTITY_SECRET = "fl-site-identity"  # noqa: S105

@@ -9,8 +9,8 @@ import subprocess
 
 from edge.fleet.config.site_config import Site
 from fl.errors import ProcessError, StorageError, UnreachableError
-from fl.system._file_errors import reading
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import reading
 
 TYPES = "ed25519,ecdsa,rsa"
 

@@ -46,7 +46,7 @@ from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
 from edge.fleet.operations import _owner_files  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
 from edge.fleet.transfer import FAILURE, _privileges  # noqa: E402
-from fl.system import portable  # noqa: E402
+from fl.system.machine import portable  # noqa: E402
 
 SURVEY_TIMEOUT_S = 90
 EXAMINATION_TIMEOUT_S = 240

@@ -29,7 +29,7 @@ from edge.spool import _kept_replies, datagrams
 from edge.status import _pending_pod, _work_directories
 from fl.errors import RefusedError
 from fl.link import link_pb2 as link
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 
 log = logging.getLogger(__name__)
 

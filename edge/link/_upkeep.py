@@ -27,7 +27,7 @@ from fl.policy.privacy import PrivacyPolicy
 from fl.policy.reloading import current
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import LedgerState, ledger_path
-from fl.system import _partial_files, disk
+from fl.system.files import disk, partial_files
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ def warnings(home: Home, now_s: float) -> list[str]:
 async def log_daily(home: Home) -> None:
     """Log the warnings and remove the remains of killed writes, now and once a day, until cancelled."""
     while True:
-        await asyncio.to_thread(_partial_files.remove_abandoned, home.path, STATE_DIRECTORIES, time.time())
+        await asyncio.to_thread(partial_files.remove_abandoned, home.path, STATE_DIRECTORIES, time.time())
         for warning in await asyncio.to_thread(warnings, home, time.time()):
             log.warning("%s", warning)
         await asyncio.sleep(LOG_INTERVAL_S)

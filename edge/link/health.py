@@ -11,7 +11,8 @@ from typing import Any
 from edge.datasets import mount_record
 from edge.link.status import Status
 from fl.errors import FLError
-from fl.system import _liveness, disk
+from fl.system.files import disk
+from fl.system.processes import liveness
 
 Scope = MutableMapping[str, Any]
 _CONFORMANCE_S = 270.0
@@ -50,7 +51,7 @@ class Health:
             payload, code = await self._run_conformance(dict(scope["headers"]).get(b"authorization", b""))
         elif scope["path"] != "/livez":
             payload, code = {"status": "no such path"}, 404
-        elif _liveness.is_supervisor_hung():
+        elif liveness.is_supervisor_hung():
             payload, code = {"status": "fl site run does not answer"}, 503
         body = json.dumps(payload).encode()
         headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]

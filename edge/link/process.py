@@ -40,9 +40,10 @@ from fl import console
 from fl.causes import Reason
 from fl.errors import FLError
 from fl.policy.reloading import PolicyFile
-from fl.system import _liveness, memory
-from fl.system._hangs import Hang
 from fl.system.logs import log_records
+from fl.system.machine import memory
+from fl.system.processes import liveness
+from fl.system.processes.hangs import Hang
 
 HOST = "127.0.0.1"
 # Time for the SuperNode's last calls while the link shuts down.
@@ -168,7 +169,7 @@ def _start_watched(coroutines: Sequence[Coroutine[Any, Any, None]], status: Stat
             logging.getLogger("edge.link").error("a part of the link has failed", exc_info=error)
             heartbeat.cancel()
 
-    heartbeat = asyncio.create_task(_liveness.beat_forever(report_supervisor))
+    heartbeat = asyncio.create_task(liveness.beat_forever(report_supervisor))
     tasks = [asyncio.create_task(work) for work in coroutines]
     for task in tasks:
         task.add_done_callback(check_end)

@@ -14,9 +14,9 @@ from edge.spool import _standby
 from fl.errors import FLError
 from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
-from fl.system._backoff import backoff_s
-from fl.system._clock import Jumps
+from fl.system.backoff import backoff_s
 from fl.system.files import write_atomic
+from fl.system.machine.clock import Jumps
 
 POLL_S = 1.0
 LONGEST_BACKOFF_S = 15.0

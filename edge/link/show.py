@@ -17,9 +17,9 @@ from edge.reports import policy_report
 from edge.spool import _standby
 from edge.status import _isolation, _kept, _round_times, crashes, devices, pod_usage, probe, refused_images
 from fl.config import to_dict
-from fl.config._records import as_record
+from fl.config.records import as_record
 from fl.console import human_bytes, human_seconds
-from fl.system import disk
+from fl.system.files import disk
 from fl.system.text import counted
 
 # The link writes its status at least every 30 s, so an older file means that it has stopped.

@@ -35,11 +35,10 @@ from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteRepo
 from fl.link.serving_report import ServedModel
 from fl.policy import loss
 from fl.policy.site_tables import MIB
-from fl.protocol._room import AWAITED
+from fl.protocol.pod_room import AWAITED
 from fl.protocol.tags import Tag, has_tag, with_tag
-from fl.system import disk
-from fl.system._clock import Jumps
-from fl.system.files import write_atomic
+from fl.system.files import disk, write_atomic
+from fl.system.machine.clock import Jumps
 
 if TYPE_CHECKING:  # fl site status reads the file, and should not import Flower
     from edge.link.direct.direct_outbox import DirectOutbox

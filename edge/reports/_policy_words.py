@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fl.config._task_specs import analysis_spec
+from fl.config.task_specs import analysis_spec
 from fl.policy.loader import Policy
 from fl.system.text import counted
 

@@ -199,7 +199,7 @@ def _ids(table: Table, column: str) -> list[str]:
 def _header(file: Path, encoding: str | None) -> list[str]:
     """Return the names in the first row of a text or Parquet file. Any other header needs a name to look for."""
     from fl.data.tables import csv_format, files
-    from fl.system.extras import require
+    from fl.system.installation.extras import require
 
     require("pyarrow")
     try:

@@ -19,7 +19,7 @@ from edge.home import Home
 from edge.reports import openings
 from edge.status.usage import Usage
 from fl.config import DOCUMENTED_KEYS, to_dict
-from fl.config._task_specs import ANALYSIS_KINDS
+from fl.config.task_specs import ANALYSIS_KINDS
 from fl.console import human_bytes, human_seconds
 from fl.errors import FLError
 from fl.policy.loader import Policy

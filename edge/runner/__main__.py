@@ -26,7 +26,9 @@ from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
-from fl.system import _interrupts, _liveness, _nvml_check, state_directory  # noqa: E402
+from fl.system.files import state_directory  # noqa: E402
+from fl.system.gpu import nvml_check  # noqa: E402
+from fl.system.processes import interrupts, liveness  # noqa: E402
 
 
 def main() -> int:
@@ -41,7 +43,7 @@ def main() -> int:
     except FLError as err:
         console.report_error(err)
         return err.exit_status
-    _nvml_check.enable()
+    nvml_check.enable()
     fork_and_serve(functools.partial(_run, arguments, site), original_threads)
     return 1
 
@@ -70,7 +72,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
     )
     conformance.serve(arguments.home, executor, config)
     try:
-        with _interrupts.until_terminated():  # so that an idle pod is deleted immediately
+        with interrupts.until_terminated():  # so that an idle pod is deleted immediately
             Runner(arguments.home, executor, console.say).run(prepare=True)
     except KeyboardInterrupt:
         return 143
@@ -79,7 +81,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
 
 
 def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
-    _liveness.expect_main_loop()
+    liveness.expect_main_loop()
     from edge.runner.runner import Runner  # after the fork, because tasks do not need its imports
 
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)

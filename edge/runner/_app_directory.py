@@ -9,10 +9,9 @@ import sys
 from pathlib import Path
 
 from fl.causes import Cause
-from fl.config import _import_path
-from fl.config._project import manifest
 from fl.errors import TaskError
-from fl.system._file_errors import lacks_space
+from fl.projects import import_path, manifest
+from fl.system.files.file_errors import lacks_space
 
 
 def import_roots(directory: Path) -> list[Path]:
@@ -29,7 +28,7 @@ def enter_project(directory: Path) -> None:
     project = manifest.of_directory(directory)
     if project is None:
         return
-    _import_path.put_first(directory, package="", error=TaskError)
+    import_path.put_first(directory, package="", error=TaskError)
     os.chdir(directory)
     if project.script:  # this process has the masking identity, so it must import nothing that a script can write
         for root in (directory, directory / manifest.SOURCE_DIRECTORY):

@@ -23,10 +23,10 @@ from pathlib import Path
 
 from edge.home import Home
 from edge.runner.site_state import UNNAMED_DATASET
-from fl.data._versions import comparison, digests
+from fl.data.versions import comparison, digests
 from fl.errors import RefusedError
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 DIRECTORY = "data-versions"
 KEY_BYTES = 32

@@ -13,7 +13,7 @@ from edge.home import Home
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
 from fl.errors import StorageError
-from fl.system import _liveness
+from fl.system.processes import liveness
 
 INTERVAL_S = 0.5
 """A task that ends within the first interval causes no heartbeat."""
@@ -21,7 +21,7 @@ INTERVAL_S = 0.5
 
 def show_liveness() -> None:
     """Tell ``fl site run`` that the runner's loop has not hung."""
-    _liveness.beat(_liveness.MAIN, patience=_liveness.BLOCKING)
+    liveness.beat(liveness.MAIN, patience=liveness.BLOCKING)
 
 
 class Heartbeat:

@@ -25,7 +25,7 @@ from edge.spool import _kept_replies
 from fl.errors import FLError
 from fl.link import task_file
 from fl.protocol.release import Release
-from fl.system.digests import is_intact
+from fl.system.files.digests import is_intact
 
 MESSAGE_TYPES = ("train", "evaluate")
 ATTACHMENT = "attachment"

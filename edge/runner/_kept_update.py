@@ -1,4 +1,4 @@
-"""Stores a run's encrypted update between the attempts of a secure round; see ``fl.worker._kept_update``.
+"""Stores a run's encrypted update between the attempts of a secure round; see ``fl.worker.stored_update``.
 
 The file is one of the site's kept replies, so the link deletes it with them. A task gets it, and returns a new one, as
 a part of its site state. The runner erases it before the task of the stage ``unmask`` starts.
@@ -18,9 +18,9 @@ from edge.request import SiteRequest
 from edge.runner._kept_reply import FREE_SPACE_FACTOR
 from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory
-from fl.worker._update_slot import PREFIX, UPDATE, Offer
+from fl.system.files.file_errors import writing
+from fl.worker.update_slot import PREFIX, UPDATE, Offer
 
 KIND = "masked"
 """Takes the place of the message type in the name of the kept reply."""

@@ -20,16 +20,16 @@ from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
-from fl.protocol import _time_parts
-from fl.protocol._texts import _PROBLEMS, redacted, texts_of
+from fl.protocol import time_parts
 from fl.protocol.port import Failure, Reply, Request
+from fl.protocol.texts import _PROBLEMS, redacted, texts_of
 
 _FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
 """The records in which a run file's task and the mods reply, each with the key of its failure."""
 NOT_FROM_RECORDS = (
     *("columns", "min_cell", "output-control", "row-rule", "max_clip", "buffers", "requirements"),
     *("device", "precision", "micro_batch_size", "out_of_memory", "peak_memory_bytes", "wall_s", "cpu_s", "energy_j"),
-    _time_parts.TRANSFER_S,
+    time_parts.TRANSFER_S,
 )
 """The keys of ``Reply.report`` that describe the run file, the policy or the machine. Any other key is logged."""
 _LABELS = {
@@ -39,7 +39,7 @@ _LABELS = {
     "missing": "numbers of missing values",
     "is_idle": "update is zero",
     "samples_per_s": "examples per second",
-    _time_parts.TIMES: "seconds",
+    time_parts.TIMES: "seconds",
 }
 _MAX_RECORD_BYTES = 64 << 20
 _MAX_EXTENDED_BYTES = 4 << 20
@@ -94,7 +94,7 @@ def extend_report(path: Path, task: Task, keys: Mapping[str, Any]) -> None:
     if not keys or path.stat().st_size > _MAX_EXTENDED_BYTES:
         return
     reply = _replies(path).get("reply")
-    if reply and isinstance(reply.report, dict) and ("wall_s" in reply.report or _time_parts.TRANSFER_S in keys):
+    if reply and isinstance(reply.report, dict) and ("wall_s" in reply.report or time_parts.TRANSFER_S in keys):
         _rewrite(path, task, {"reply": dataclasses.replace(reply, report={**reply.report, **keys})})
 
 

@@ -15,11 +15,11 @@ from edge.home import Home
 from edge.runner.clientapp import App
 from edge.runner.wheelhouse.supply import Supply
 from edge.status import _conformance
-from fl.config._project import manifest
 from fl.errors import FLError
 from fl.flower import signing
 from fl.flower.apps import environment
 from fl.flower.apps.environment import Declaration
+from fl.projects import manifest
 from fl.protocol.requirements import Report
 
 POD_WITHIN_S = 60.0

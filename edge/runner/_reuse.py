@@ -9,12 +9,12 @@ from collections.abc import Mapping
 
 from edge.home import SiteFile
 from edge.request import SiteRequest
-from fl.config._project.script import is_script
 from fl.errors import ConfigError
-from fl.flower import _app_settings, signing
+from fl.flower import app_settings, signing
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
 from fl.policy.loader import Policy
+from fl.projects.script import is_script
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
@@ -85,5 +85,5 @@ def _read_app(bundle: bytes) -> _FlowerApp:
     with contextlib.suppress(ConfigError, ValueError):  # Flower runs such an app anyway
         files = signing.read_bundle(bundle)
         has_privacy_mod = any(b"privacy_mod" in content for name, content in files.items() if name.endswith(".py"))
-        return _FlowerApp(_app_settings.keep_loaded(signing.project_of(files)), has_privacy_mod)
+        return _FlowerApp(app_settings.keep_loaded(signing.project_of(files)), has_privacy_mod)
     return _FlowerApp()

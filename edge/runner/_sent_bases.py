@@ -1,4 +1,4 @@
-"""Provides the base model that a run sends (``fl.tasks.weights._sent_base``) to its admitted tasks.
+"""Provides the base model that a run sends (``fl.tasks.weights.sent_base``) to its admitted tasks.
 
 ::
 
@@ -26,11 +26,11 @@ from fl.causes import Cause
 from fl.console import human_bytes
 from fl.errors import ConfigError
 from fl.link.files import size_of
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
-from fl.tasks.weights._sent_base import archive, link_beside
-from fl.tasks.weights._sent_base.cache import Cache
-from fl.tasks.weights._sent_base.description import Description
+from fl.system.files.file_errors import writing
+from fl.tasks.weights.sent_base import archive, link_beside
+from fl.tasks.weights.sent_base.cache import Cache
+from fl.tasks.weights.sent_base.description import Description
 from fl.worker.state_store import run_key
 
 

@@ -1,6 +1,6 @@
 """Holds an exact answer if the data differs for only a few people from a version that the site has answered from.
 
-The runner may have no access to the data. It therefore asks the task for digests (``fl.worker._data_version``),
+The runner may have no access to the data. It therefore asks the task for digests (``fl.worker.data_version``),
 compares them afterwards, and replaces the reply, whatever it was. A query is checked at its data check, at the first
 stage of each secure sum, and when it computes, so that a change during a run is held too.
 """
@@ -21,15 +21,15 @@ from edge.request import SiteRequest
 from edge.runner._data_versions import History
 from edge.runner.task_state import TaskState
 from fl.causes import Cause
-from fl.config._task_specs import AnalysisSpec, spec_of
+from fl.config.task_specs import AnalysisSpec, spec_of
 from fl.data.tables.words import normalise
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.protocol import operations
 from fl.protocol.approval import PENDING, probe_interval_s
 from fl.protocol.release import Release
-from fl.worker._update_slot import PREFIX
-from fl.worker._version_slot import DIGESTS, Order, Report
+from fl.worker.update_slot import PREFIX
+from fl.worker.version_slot import DIGESTS, Order, Report
 
 KEY = "approvals.hold_small_changes"
 UNSTABLE = "the site's data changed while the request was reading it"

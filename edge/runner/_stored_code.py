@@ -12,9 +12,9 @@ from edge.approvals import _code, store
 from edge.home import Home
 from edge.runner._requirements_review import stored_app
 from edge.runner.wheelhouse.supply import Supply
-from fl.config import plugins
 from fl.errors import RefusedError
 from fl.policy import reloading
+from fl.projects import plugins
 
 
 @contextlib.contextmanager

@@ -12,8 +12,8 @@ from edge.runner._reuse import Reuse
 from edge.runner.outcome import TaskOutcome
 from edge.runner.run_step import RunStep
 from edge.status._round_times import Recorder, SiteRound
-from fl.protocol import _time_parts
-from fl.protocol._time_parts import Process
+from fl.protocol import time_parts
+from fl.protocol.time_parts import Process
 
 _NOTABLE_TRANSFER_S = 0.1
 """A shorter download is not worth rewriting the reply."""
@@ -49,7 +49,7 @@ class TaskTimer:
     def note_execution(self, outcome: TaskOutcome, step: RunStep, reuse: Reuse) -> None:
         """Divide the time since the previous call. The outcome's times come from the app's process, so check them."""
         measured_s = time.monotonic() - self._since
-        for part, seconds in _time_parts.checked(outcome.times, _time_parts.TASK_PARTS, measured_s).items():
+        for part, seconds in time_parts.checked(outcome.times, time_parts.TASK_PARTS, measured_s).items():
             self.parts_s[part] += seconds
             self._since += seconds
         self.lap("other")
@@ -59,11 +59,11 @@ class TaskTimer:
     def report(self) -> dict[str, Any]:
         """Return the keys for the report of an update or an evaluation. A masked kept update has no training time."""
         if self._step and self._step.evaluates and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
-            return {_time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
+            return {time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
         if not (self._step and self._step.trains and "training" in self.parts_s):
             return {}
-        times = {part: round(self.parts_s[part], 3) for part in _time_parts.TASK_PARTS if part in self.parts_s}
-        return {_time_parts.TIMES: times, _time_parts.PROCESS: self._process}
+        times = {part: round(self.parts_s[part], 3) for part in time_parts.TASK_PARTS if part in self.parts_s}
+        return {time_parts.TIMES: times, time_parts.PROCESS: self._process}
 
     def finish(self, recorder: Recorder) -> dict[str, float]:
         """Add a successful task to its round in the site's status, and return its parts; none for any other task."""

@@ -15,8 +15,8 @@ from edge.runner.warm.place import remove
 from edge.status import _work_directories
 from fl.errors import RefusedError
 from fl.protocol.study import DEFAULT_DATASET
-from fl.system._file_errors import writing
-from fl.tasks.runtime import _work_directory
+from fl.system.files.file_errors import writing
+from fl.tasks.runtime import work_directory
 
 
 class WorkDirectory:
@@ -49,9 +49,9 @@ class WorkDirectory:
         """
         _work_directories.sweep(self._home)
         # A pod compares the data itself, because only it sees the data.
-        if self._site.pods is None and _work_directory.renew(self.entry.content, self._data):
+        if self._site.pods is None and work_directory.renew(self.entry.content, self._data):
             release()
-        link = _work_directory.link_beside(received)
+        link = work_directory.link_beside(received)
         with writing(link):
             link.unlink(missing_ok=True)
             link.symlink_to(self.entry.content)
@@ -73,14 +73,14 @@ class WorkDirectory:
         if self._site.pods is None:
             self._evict_idle_cache()
         if self._is_too_large():
-            raise WithdrawnError(RefusedError(_work_directory.too_large(self._site.work_mib)), "stopped")
+            raise WithdrawnError(RefusedError(work_directory.too_large(self._site.work_mib)), "stopped")
 
     def _is_too_large(self) -> bool:
         return used_bytes([self.entry.content], self._watch.limit_bytes) > self._watch.limit_bytes
 
     def _evict_idle_cache(self) -> None:
         """Of the run's files and its local baseline's, delete those that were written first: the others are growing."""
-        caches = [self.entry.content / name for name in (_work_directory.FILES, _work_directory.BASELINE)]
+        caches = [self.entry.content / name for name in (work_directory.FILES, work_directory.BASELINE)]
         if all(cache.is_dir() and not cache.is_symlink() for cache in caches):
             self._has_evicted = True
             with contextlib.suppress(OSError):

@@ -27,11 +27,12 @@ from edge.request import SiteRequest, asked_by
 from edge.runner import _app_directory
 from fl import disclosure
 from fl.causes import CausedError, Reason
-from fl.config._project import manifest
 from fl.config.toml import parse_toml
+from fl.disclosure.bundle_source import write_manifest
 from fl.errors import ConfigError, TaskError
-from fl.flower import files, records
-from fl.flower._error_location import with_allowed_location
+from fl.flower import records
+from fl.flower.error_location import with_allowed_location
+from fl.flower.grid import files
 from fl.flower.node import RELEASE, read_release
 from fl.flower.records import RunFileJob
 from fl.flower.wire import messages, moved
@@ -40,13 +41,13 @@ from fl.flower.wire.messages import CRASHED
 from fl.flower.wire.task import Task, ids_of, replied_id
 from fl.link import task_file
 from fl.link.files import DIGEST
+from fl.projects import manifest
 from fl.protocol.port import Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
-from fl.system._bundle_source import write_manifest
-from fl.system._file_errors import writing
-from fl.tasks.runtime import _work_directory
-from fl.tasks.runtime._file_changes import metadata_digest
+from fl.system.files.file_errors import writing
+from fl.tasks.runtime import work_directory
+from fl.tasks.runtime.file_changes import metadata_digest
 
 OBJECT = "object/"
 SECAGG_KEY = "secagg-dir"
@@ -454,9 +455,9 @@ def _read_input(received: Path) -> tuple[Context, Message, str]:
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
     context = messages.context_from_bytes(pieces.pop("context"))
-    context.node_config.pop(_work_directory.NODE_CONFIG_KEY, None)  # of the run's previous task
-    if (work := _work_directory.link_beside(received)).is_symlink():
-        context.node_config[_work_directory.NODE_CONFIG_KEY] = str(work.readlink() / _work_directory.FILES)
+    context.node_config.pop(work_directory.NODE_CONFIG_KEY, None)  # of the run's previous task
+    if (work := work_directory.link_beside(received)).is_symlink():
+        context.node_config[work_directory.NODE_CONFIG_KEY] = str(work.readlink() / work_directory.FILES)
     folder = pieces.pop("folder", b"").decode()
     contents = {name.removeprefix(OBJECT): pieces.pop(name) for name in list(pieces)}
     if objects_path(received).exists():

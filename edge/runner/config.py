@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Annotated
 
 from edge.home import Home, SiteFile
-from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
-from fl.system.processes import python
+from fl.config.bounds import Positive, PositiveInt, Range, check_bounds
+from fl.system.processes.supervision import python
 
 PRELOAD = ("torch", "fl.flower.client_app")
 MESSAGE_LIFE_S = 12 * 3600.0

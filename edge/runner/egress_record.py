@@ -17,7 +17,7 @@ from edge.runner.task_permit import TaskPermit
 from fl import disclosure
 from fl.causes import Reason
 from fl.errors import FLError
-from fl.policy._selections import selections_of
+from fl.policy.row_selections import selections_of
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.approval import is_pending
 from fl.protocol.release import Release

@@ -15,7 +15,7 @@ from edge.runner import clientapp
 from fl import disclosure
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
-from fl.protocol import _time_parts
+from fl.protocol import time_parts
 from fl.system.logs.log_records import file_handler
 
 
@@ -60,7 +60,7 @@ class TaskEvents:
         self._pending_runs.discard(task.run_id)
         if reason := clientapp.failure_of(reply_file, reads_content=has_raised):
             self._write(logging.ERROR, task, f"failed after {took_s:.2f} s: {reason} (details: {self._private_log})")
-        elif parts := _time_parts.describe(parts_s or {}):
+        elif parts := time_parts.describe(parts_s or {}):
             self._write(logging.INFO, task, f"finished in {took_s:.2f} s ({parts})")
         else:
             self._write(logging.INFO, task, f"finished in {took_s:.2f} s")

@@ -26,7 +26,7 @@ from fl.flower.wire.task import Task, ids_of
 from fl.link import envelope, task_file
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 POLL_S = 1.0
 """Interval at which the inbox is read without a notification."""

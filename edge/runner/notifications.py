@@ -13,7 +13,7 @@ from edge.home import Home
 from edge.runner._heartbeat import Heartbeat, show_liveness
 from edge.spool import datagrams
 from fl.causes import CausedError, Reason
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 DOWNLOAD_REQUEST_INTERVAL_S = 2.0
 """Interval at which the download request for a file is repeated to the link."""

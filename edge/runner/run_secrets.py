@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from edge.home import Home, SiteFile
-from fl.system._file_errors import reading
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import reading
 from fl.system.standalone.fedfleet_generators import subkey
 
 if TYPE_CHECKING:

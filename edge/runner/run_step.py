@@ -9,7 +9,7 @@ from edge.request import SiteRequest
 from fl.errors import ConfigError
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
-from fl.protocol import _room, operations
+from fl.protocol import operations, pod_room
 
 _STAGE_RECORDS = (STAGE_RECORD, "secaggplus_configs")
 """The records that name the stage in a Flower app's messages: of fedfleet's protocol, and of Flower's SecAgg+."""
@@ -44,7 +44,7 @@ class RunStep:
     is_cpu_only: bool = False
     """Whether it runs built-in code that never uses a GPU, such as a data check or a query without a model."""
     awaits_room: bool = False
-    """Whether its run waits if the site postpones it; see ``fl.protocol._room``."""
+    """Whether its run waits if the site postpones it; see ``fl.protocol.pod_room``."""
 
     @classmethod
     def of(cls, request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> RunStep:
@@ -62,7 +62,7 @@ class RunStep:
             round=number,
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
-            awaits_room=bool(record and record.get(_room.AWAITS_ROOM)),
+            awaits_room=bool(record and record.get(pod_room.AWAITS_ROOM)),
             evaluates=isinstance(operation, operations.Evaluate) and not stage,
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),

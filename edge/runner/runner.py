@@ -51,7 +51,7 @@ from fl.errors import StorageError
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
-from fl.system._file_errors import lacks_space
+from fl.system.files.file_errors import lacks_space
 
 RESTARTED = Reason("the site's runner was restarted while it was handling this message", Cause.RESTARTED)
 UNWRITTEN = Reason("the site cannot write the reply or its egress log entry; see the site's log", Cause.DISK_FULL)

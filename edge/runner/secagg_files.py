@@ -6,7 +6,7 @@ leaves the site. As without pods, the ledgers are thus durable before the centre
 revealed nothing. A pod can only add charges to the privacy ledgers, so spent budget stays spent. The policy is a copy,
 and the approvals and the egress log never reach a pod.
 
-A pod receives excerpts of the privacy ledgers (``fl.privacy._excerpts``), and uploads only its new lines. It uploads a
+A pod receives excerpts of the privacy ledgers (``fl.privacy.excerpts``), and uploads only its new lines. It uploads a
 whole ledger only if it has begun that ledger, for a new population.
 """
 
@@ -22,10 +22,10 @@ from pathlib import Path
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
 from fl.policy import loader, loss
-from fl.privacy._excerpts import UNREADABLE, PodLedger, check_budget_stays_spent
+from fl.privacy.excerpts import UNREADABLE, PodLedger, check_budget_stays_spent
 from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file, ledger_paths
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 LEDGER = "ledger.json"
 LEDGERS = (LEDGER, FILE, HEAD)

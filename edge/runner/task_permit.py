@@ -29,7 +29,6 @@ from edge.runner.clientapp import App
 from edge.runner.grant import Grant
 from edge.spool import studies
 from edge.status.usage import Usage
-from fl.config._project.script import is_script
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.node import INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
 from fl.flower.records import (
@@ -44,9 +43,10 @@ from fl.flower.wire import heads, messages
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
 from fl.policy.loader import Policy
+from fl.projects.script import is_script
 from fl.protocol.release import Release
 from fl.protocol.study import Study
-from fl.system import confinement, task_confinement
+from fl.system.confinement import centre_confinement, task_confinement
 
 NO_AGENTS = "this site runs client apps only"
 
@@ -304,8 +304,10 @@ def _with_confinement_needs(request: SiteRequest, site: SiteFile, policy: Policy
         return request
     runs_script = bool(request.job and is_script(request.job.task.get("name")))
     if site.pods is not None:  # whose node is taken to have this kernel
-        is_lacking = runs_script and confinement.landlock_abi() < confinement.MIN_LANDLOCK_ABI
-        return dataclasses.replace(request, confinement_obstacle=confinement.kernel_obstacle() if is_lacking else "")
+        is_lacking = runs_script and centre_confinement.landlock_abi() < centre_confinement.MIN_LANDLOCK_ABI
+        return dataclasses.replace(
+            request, confinement_obstacle=centre_confinement.kernel_obstacle() if is_lacking else ""
+        )
     is_parallel = site.data_parallel is True or site.data_parallel > 1
     has_ranks = bool(_script_of(app).get("torchrun")) if runs_script else request.is_run_file and is_parallel
     obstacle = task_confinement.obstacle()

@@ -6,10 +6,10 @@ import dataclasses
 
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
-from fl.worker._update_slot import OFFER, UPDATE
-from fl.worker._version_slot import Order
 from fl.worker.state_store import ANSWER, DirectoryStore
 from fl.worker.state_versions import StateVersions, needed_keys
+from fl.worker.update_slot import OFFER, UPDATE
+from fl.worker.version_slot import Order
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -23,11 +23,11 @@ from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies
 from edge.status import _work_directories
 from fl.flower.wire import messages
-from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
-from fl.protocol._sent_base import needs_base
+from fl.flower.wire.work import work_of
 from fl.protocol.operations import privacy_terms
-from fl.tasks.weights._sent_base.description import Description
+from fl.protocol.sent_base import needs_base
+from fl.tasks.weights.sent_base.description import Description
 
 
 class TaskStorage:

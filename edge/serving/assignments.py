@@ -28,7 +28,7 @@ from fl.policy.site_checks import check_release
 from fl.policy.site_tables import ServingPolicy
 from fl.serving import signing
 from fl.serving.release import Assignment, Release, SignedRelease
-from fl.system._backoff import backoff_s
+from fl.system.backoff import backoff_s
 
 log = logging.getLogger(__name__)
 

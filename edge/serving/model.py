@@ -28,8 +28,8 @@ from fl.link.serving_report import _SCHEMA_FAILURE
 from fl.serving import directory, drift
 from fl.serving.release import Release
 from fl.serving.status import VersionStatus
-from fl.system.digests import file_digest
 from fl.system.files import write_atomic
+from fl.system.files.digests import file_digest
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from fl.errors import ConfigError
 from fl.link.serving_report import ServedModel
 from fl.protocol.tags import Tag, has_tag
 from fl.serving.drift import THRESHOLD, WINDOW_ROWS
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory
+from fl.system.files.file_errors import writing
 from fl.system.text import counted
 
 WAIT_S = 15.0

@@ -13,8 +13,8 @@ from pathlib import Path
 from fl.errors import ConfigError, StorageError
 from fl.serving import directory
 from fl.serving.drift import BINS_FILE
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 RESERVE, RESERVE_BYTES = ".reserve", 128 * 1024
 STAGING = ".staging"

@@ -22,12 +22,13 @@ from fl.config import to_dict
 from fl.errors import ConfigError, FLError, ProcessError, StorageError
 from fl.policy.reloading import PolicyFile
 from fl.serving.directory import STATE_FILE
-from fl.system import extras, ports, state_directory
-from fl.system._backoff import backoff_s
-from fl.system._hangs import Hang
-from fl.system._loopback import is_loopback
-from fl.system.files import read_secret, write_atomic
-from fl.system.processes import Group, describe_status, last_lines, python
+from fl.system.backoff import backoff_s
+from fl.system.files import read_secret, state_directory, write_atomic
+from fl.system.installation import extras
+from fl.system.network import ports
+from fl.system.network.loopback import is_loopback
+from fl.system.processes.hangs import Hang
+from fl.system.processes.supervision import Group, describe_status, last_lines, python
 
 NAME, LOG = "model server", "serving.log"
 _ACCESS_LOG = "serving-access.jsonl"

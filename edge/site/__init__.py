@@ -31,17 +31,18 @@ from edge.site.temporary import temporary_directory
 from edge.spool import revocation
 from edge.status.crashes import CrashLog
 from fl.errors import ConfigError
-from fl.flower.wire._versions import require_supported_flower
+from fl.flower.wire.versions import require_supported_flower
 from fl.policy import loss
 from fl.policy.signatures import PINNED
 from fl.policy.templates import PRESETS
 from fl.protocol.revocation import RevokedError
-from fl.system import fork_server, ports
-from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
+from fl.system.files.modes import restore_modes
 from fl.system.logs import log_stream
 from fl.system.logs.log_stream import CombinedLog
-from fl.system.processes import Group, Restart, python
+from fl.system.network import ports
+from fl.system.processes import fork_server
+from fl.system.processes.supervision import Group, Restart, python
 
 LINK, RUNNER, SECRET_SYNC = "link", "runner", "keeper"
 # Sites run unattended, so allow many restarts. After that, exit and let the service manager restart the site.

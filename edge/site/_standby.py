@@ -11,8 +11,8 @@ from collections.abc import Callable
 from edge.home import Home
 from edge.spool import _standby, datagrams
 from fl.errors import FLError
-from fl.system._handles import Closing
-from fl.system.processes import Group
+from fl.system.handles import Closing
+from fl.system.processes.supervision import Group
 
 NAMES = {_standby.SUPERNODE: "the SuperNode", _standby.RUNNER: "the runner"}
 HOUSEKEEPING_EVERY_S = 6 * 3600.0

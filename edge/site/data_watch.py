@@ -18,7 +18,7 @@ from edge.datasets.mount_record import MountRecord
 from edge.home import Home, SiteFile
 from edge.status import _conformance
 from fl.errors import FLError, ProcessError
-from fl.system._handles import Closing
+from fl.system.handles import Closing
 
 CHECK_EVERY_S = 2.0
 MIN_RESTART_S = 20.0

@@ -20,8 +20,8 @@ from edge.spool.inbox import Inbox
 from fl.errors import FLError
 from fl.flower.wire import heads, messages
 from fl.flower.wire.task import ids_of
-from fl.system._trees import remove_tree
-from fl.worker._update_slot import PREFIX
+from fl.system.files.trees import remove_tree
+from fl.worker.update_slot import PREFIX
 
 REASON = "the centre has revoked this site"
 

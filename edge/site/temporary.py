@@ -14,9 +14,9 @@ from pathlib import Path
 
 from edge.home import Home
 from edge.runner.warm.place import Place
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
-from fl.system._trees import remove_tree
+from fl.system.files.file_errors import writing
+from fl.system.files.trees import remove_tree
+from fl.system.handles import open_descriptor
 
 _LONGEST_PATH = 36
 """A socket's path has 107 bytes. A sandbox, a task, a script and ``multiprocessing`` add the rest."""

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import StorageError
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 
 MAX_DATAGRAM_BYTES = 4096
 

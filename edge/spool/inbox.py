@@ -31,8 +31,8 @@ from fl.errors import RefusedError
 from fl.flower.wire.task import ids_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 MESSAGE, REPLY = ".message", ".reply"
 RUN_KEPT_S = 30 * 86400

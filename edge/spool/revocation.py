@@ -17,8 +17,8 @@ from pathlib import Path
 
 from edge.home import Home
 from edge.spool import _standby
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory
+from fl.system.files.file_errors import writing
 
 
 def note_revoked(home: Home) -> None:

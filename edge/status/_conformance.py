@@ -17,10 +17,11 @@ from edge import supernode
 from edge.home import PRIVATE_LOG, Home
 from edge.status.selftest import Check
 from fl.errors import ProcessError, UnreachableError
-from fl.system import _cgroup, processes
-from fl.system._file_errors import writing
 from fl.system.files import Lock
-from fl.system.portable import socket_name
+from fl.system.files.file_errors import writing
+from fl.system.machine import cgroup
+from fl.system.machine.portable import socket_name
+from fl.system.processes import supervision
 
 SOCKET = "conformance.sock"
 LOG = "conformance.log"
@@ -65,7 +66,7 @@ def is_busy(home: Home) -> bool:
 
 def is_short_of_memory(home: Home) -> bool:
     """Return whether a test in this container could take the memory that a run's task needs."""
-    limit = _cgroup.memory_limit()
+    limit = cgroup.memory_limit()
     if limit is None or not is_busy(home):
         return False
     return limit.free_bytes() < limit.margin_bytes + SPARE_MEMORY_BYTES
@@ -124,7 +125,7 @@ def _exclusive_work(home: Home) -> Iterator[None]:
 
 def _run_in_processes(home: Home, request: ConformanceOptions) -> bytes:
     options = json.dumps(dataclasses.asdict(request))
-    argv = processes.python("edge.runner._conformance", str(home.path.resolve()), options)
+    argv = supervision.python("edge.runner._conformance", str(home.path.resolve()), options)
     environment = supernode.runner_environment(home, home.site())
     with (home.path / LOG).open("wb") as log:
         subprocess.run(argv, env=environment, stdout=log, stderr=log, timeout=request.timeout_s + GRACE_S, check=False)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from edge.home import Home, SiteFile
 from fl.errors import FLError
-from fl.system._formatting import one_line
 from fl.system.files import write_atomic
+from fl.system.formatting import one_line
 
 _PROCESS = "process"
 

@@ -17,7 +17,7 @@ FILE = "runner/pending-pod.json"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Awaited:
-    """Each field is a key of ``fl.protocol._room.AWAITED``, or empty."""
+    """Each field is a key of ``fl.protocol.pod_room.AWAITED``, or empty."""
 
     by_task: str = ""
     """For the pod of the current task."""

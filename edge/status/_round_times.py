@@ -16,7 +16,7 @@ from fl.config import load, to_dict
 from fl.config.names import printable
 from fl.console import human_seconds
 from fl.errors import FLError, StorageError
-from fl.protocol import _time_parts
+from fl.protocol import time_parts
 from fl.system.files import write_atomic
 
 FILE = "round-times.json"
@@ -82,7 +82,7 @@ def describe(saved: SiteRound) -> str:
     """Format a round for ``fl site status``."""
     number = "" if saved.round is None else f", round {saved.round}"
     text = f"run {saved.run}{number}: {human_seconds(sum(saved.parts_s.values()))}"
-    if parts := _time_parts.describe(saved.parts_s):
+    if parts := time_parts.describe(saved.parts_s):
         text += f" ({parts})"
     return printable("; ".join([text, *_advice(saved)]))
 
@@ -92,12 +92,12 @@ def _advice(saved: SiteRound) -> list[str]:
     parts_s = saved.parts_s
     if saved.is_first:
         return []
-    notable_s = _time_parts.NOTABLE_SHARE * sum(parts_s.values())
+    notable_s = time_parts.NOTABLE_SHARE * sum(parts_s.values())
     advice = []
     # Not only for a long round, because the centre's round is longer than the site's, and its advice refers to this.
     if saved.not_kept and parts_s.get("starting", 0.0) + parts_s.get("loading", 0.0) >= max(1.0, notable_s):
         advice.append(f"each task starts a new process: {saved.not_kept}")
-    if "training" in parts_s and _time_parts.is_mostly_overhead(parts_s):
+    if "training" in parts_s and time_parts.is_mostly_overhead(parts_s):
         if parts_s.get("batches", 0.0) >= notable_s:
             advice.append("training waits for batches: it needs more loader workers (num_workers), and CPUs for them")
         if parts_s.get("evaluation", 0.0) >= notable_s:

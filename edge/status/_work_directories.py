@@ -5,7 +5,7 @@
     work/<digest of the run and the dataset>/
         record.json      whose it is; written again for each task
         permit.json      that task's admission, which the link repeats (edge._permits)
-        content/         see fl.tasks.runtime._work_directory
+        content/         see fl.tasks.runtime.work_directory
         content.*.tar    with task pods, in place of content/ (edge.runner.pods._work_files)
 
 The runner creates them. The link deletes one when its run can no longer be resumed or its access is withdrawn, or after
@@ -22,9 +22,9 @@ import time
 from pathlib import Path
 
 from edge.home import Home
-from fl.system._file_errors import writing
-from fl.system._trees import remove_tree
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.files.trees import remove_tree
 
 FORMAT = 1
 KEPT_S = 8 * 86_400.0
@@ -47,7 +47,7 @@ class Entry:
 
     @property
     def content(self) -> Path:
-        """The directory that ``fl.tasks.runtime._work_directory`` describes."""
+        """The directory that ``fl.tasks.runtime.work_directory`` describes."""
         return self.path / "content"
 
     def delete(self) -> None:

@@ -15,9 +15,9 @@ from edge.home import Home
 from edge.spool import datagrams
 from fl.errors import FLError
 from fl.link.report import Crash
-from fl.system._hangs import Hang
 from fl.system.files import write_atomic
-from fl.system.processes import Group, describe_status
+from fl.system.processes.hangs import Hang
+from fl.system.processes.supervision import Group, describe_status
 
 FILE = "crashes.json"
 REPEATED_WITHIN_S = 600.0

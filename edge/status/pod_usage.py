@@ -12,7 +12,7 @@ from typing import Any
 
 from edge.home import Home
 from fl.config import load, to_dict
-from fl.config._records import as_record
+from fl.config.records import as_record
 from fl.errors import FLError
 from fl.system.files import write_atomic
 from fl.system.text import counted

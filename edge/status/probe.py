@@ -13,7 +13,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from fl.system import _cgroup, portable
+from fl.system.machine import cgroup, portable
 
 MIB = 1024 * 1024
 GPU_FIELDS = ("index", "name", "memory.total", "memory.used", "utilization.gpu", "driver_version")
@@ -32,10 +32,10 @@ def facts(home: Path) -> dict[str, Any]:
         and ``gpu_problem``.
     """
     gpus, problem = nvidia_gpus()
-    limit = _cgroup.memory_limit()
+    limit = cgroup.memory_limit()
     return {
         "cores": portable.cpu_count(),
-        "memory_mib": _cgroup.read_counters(_cgroup.MEMINFO).get("MemTotal", 0) // MIB or None,
+        "memory_mib": cgroup.read_counters(cgroup.MEMINFO).get("MemTotal", 0) // MIB or None,
         "memory_limit_mib": limit.max_bytes // MIB if limit else None,
         "disk_free_mib": shutil.disk_usage(home).free // MIB,
         "kernel": platform.release(),

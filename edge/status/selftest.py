@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Literal
 from edge.status import probe
 from fl.console import human_bytes
 from fl.errors import FLError
-from fl.system import _cuda_probe, installing
-from fl.system.extras import import_torch
+from fl.system.gpu import cuda_probe
+from fl.system.installation import installing
+from fl.system.installation.extras import import_torch
 
 if TYPE_CHECKING:
-    from fl.tasks.runtime._hardware import TorchBuild
+    from fl.tasks.runtime.hardware import TorchBuild
 
 MIN_DRIVERS = {11: 450, 12: 525, 13: 580}
 """The oldest Linux driver branch for each major version of CUDA."""
@@ -81,15 +82,15 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
         fix += "; a site that only takes part in analyses needs no torch: fl site selftest --analyses-only"
         yield Check("torch", "failed", _first_line(err), fix)
         return
-    from fl.tasks.runtime import _hardware
+    from fl.tasks.runtime import hardware
 
-    build = _hardware.torch_build()
+    build = hardware.torch_build()
     runtime = f" for CUDA {build.cuda}" if build.cuda else f" for ROCm {build.rocm}" if build.rocm else ""
     yield Check("torch", "ok", f"{build.version}{runtime}", values=dataclasses.asdict(build))
     gpus, problem = probe.nvidia_gpus()
     if gpus:
         yield Check("driver", "ok", f"NVIDIA {gpus[0]['driver']}", values={"version": gpus[0]["driver"]})
-    device = "cuda" if _cuda_probe.examine().without_kernels else build.device  # its checks explain the problem
+    device = "cuda" if cuda_probe.examine().without_kernels else build.device  # its checks explain the problem
     if device == "cpu":
         cause, fix = _explain_missing_gpu(build, gpus, problem)
         if require_gpu or gpus:
@@ -103,7 +104,7 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
     if device != "cpu":
         yield _outer_product_check(device)
     yield from _training_checks(device)
-    if device == "cuda" and (count := _hardware.cuda_device().count) > 1:
+    if device == "cuda" and (count := hardware.cuda_device().count) > 1:
         yield _parallel_check(device, count)
 
 
@@ -136,11 +137,11 @@ def _explain_old_driver(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) ->
 
 
 def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
-    from fl.tasks.runtime import _hardware
+    from fl.tasks.runtime import hardware
     from fl.tasks.trainer import selftest
 
     try:
-        gpu = _hardware.cuda_device()
+        gpu = hardware.cuda_device()
     except RuntimeError as err:
         explanation = _explain_old_driver(build, gpus) or (f"CUDA does not start: {_first_line(err)}", _FAULT_FIX)
         yield Check("device", "failed", *explanation)
@@ -157,7 +158,7 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
     try:
         selftest.run_kernel("cuda")
     except RuntimeError as err:
-        if any(phrase in str(err) for phrase in _cuda_probe.NO_KERNEL_ERRORS):
+        if any(phrase in str(err) for phrase in cuda_probe.NO_KERNEL_ERRORS):
             cause = f"this build of torch has no kernels for {capability}, only for {' '.join(gpu.architectures)}"
             yield Check("kernels", "failed", cause, _IMAGE_FIX)
         else:
@@ -167,11 +168,11 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
 
 
 def _outer_product_check(device: str) -> Check:
-    from fl.tasks.runtime import _hardware
+    from fl.tasks.runtime import hardware
 
     name = "outer product"
     try:
-        _hardware.run_outer_product(device)
+        hardware.run_outer_product(device)
     except Exception as err:  # Triton and the compiler that it calls raise errors of many classes
         fix = "set TORCH_DISABLE_NATIVE_JIT=1 in the task image or the chart's tasks.env, or install a C compiler"
         return Check(name, "failed", _first_line(err), fix)

@@ -16,8 +16,8 @@ from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.policy.site_checks import allows_work_s
 from fl.policy.site_tables import MIB
-from fl.system._handles import open_descriptor
 from fl.system.files import write_atomic
+from fl.system.handles import open_descriptor
 
 FILE = "usage.json"
 

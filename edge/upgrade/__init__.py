@@ -34,10 +34,10 @@ from collections.abc import Callable, Iterator
 from edge.home import Home
 from edge.upgrade import console_tokens, remains, replies
 from fl.errors import BusyError, FLError, ProcessError
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
 from fl.system.files import Lock
-from fl.system.processes import python
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
+from fl.system.processes.supervision import python
 
 Say = Callable[[str], None]
 

@@ -29,9 +29,8 @@ from fl.errors import FLError
 from fl.flower import signing
 from fl.policy.loader import Policy
 from fl.policy.upgrade import as_in_0_5
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 CLOCK_MARGIN_S = 1.0
 """A file system's times lag behind the clock, and some have only whole seconds."""

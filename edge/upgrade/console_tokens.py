@@ -16,9 +16,9 @@ from typing import Any
 from edge.home import Home
 from edge.status import console_users
 from fl.errors import FLError, StorageError
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
 
 
 def upgrade(home: Home, say: Callable[[str], None]) -> None:

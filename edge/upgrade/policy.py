@@ -18,7 +18,7 @@ from fl.errors import FLError
 from fl.policy import loss, upgrade
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 PLACEHOLDER = "policy.toml.before-upgrade"
 

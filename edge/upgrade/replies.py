@@ -12,7 +12,7 @@ import shutil
 
 from edge.home import Home
 from fl.errors import ConfigError
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 _REPLY_ID = re.compile(r"[0-9a-f]{64}")
 

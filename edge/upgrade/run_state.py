@@ -17,8 +17,8 @@ from edge.home import Home
 from edge.runner.site_state import UNNAMED_DATASET
 from edge.upgrade import remains
 from fl.protocol.study import DEFAULT_DATASET
-from fl.system._file_errors import writing
 from fl.system.files import open_atomic, sync_directory
+from fl.system.files.file_errors import writing
 from fl.worker import error_feedback
 from fl.worker.state_store import ANSWER, KEY
 

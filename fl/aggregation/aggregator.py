@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import _limits, private
-from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation import private
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import PortTransport, list_reasons
+from fl.aggregation.waiting import time_limits
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.causes import Cause
 from fl.errors import RunError, TooFewSitesError
@@ -501,7 +502,7 @@ class Aggregator:
         needed = self._needed(request)
         if request.stage not in ("", "mask") and self.config.secagg:
             return ReplyWindow.for_stage(self.exchange, self.config.secagg, math.inf, needed=needed)
-        return ReplyWindow(self.exchange, _limits.untimed_deadline_s(self.config.round), needed=needed)
+        return ReplyWindow(self.exchange, time_limits.untimed_deadline_s(self.config.round), needed=needed)
 
     def _linger(self, window: ReplyWindow, seconds: float) -> None:
         """Limit the wait for stragglers. Only the run file's own limit also applies to sites that are queued."""

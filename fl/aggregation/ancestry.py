@@ -20,7 +20,7 @@ from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.state import RunState
 from fl.privacy.guarantee import Guarantee
 from fl.system.files import write_atomic
-from fl.tasks.weights import _weight_files
+from fl.tasks.weights import weight_files
 
 HEADER = "fedfleet.privacy"
 """Key in the header of a model file, whose value is its ``Guarantee`` as JSON."""
@@ -47,7 +47,7 @@ def keep(guarantee: Guarantee | None, model: Path) -> None:
 
 def is_from_run(model: ArrayFile) -> bool:
     """Whether a model has one of a run's header fields, or is in a journal or the registry."""
-    has_header = any(key.startswith("fedfleet.") and key != _weight_files.HEADER for key in model.metadata)
+    has_header = any(key.startswith("fedfleet.") and key != weight_files.HEADER for key in model.metadata)
     path = Path(model.path)
     has_record = sidecar(path).is_file() or guarantee_file(path).is_file()
     return has_header or has_record or path.match("rounds/*/model.safetensors")

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import _history, _limits
+from fl.aggregation.waiting import site_times, time_limits
 from fl.config import share_or_count
 from fl.journal.state import RoundState
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT
@@ -82,7 +82,7 @@ def deadline_s(config: RoundConfig, earlier: Iterable[RoundState]) -> float:
     """Return the deadline of an attempt, given the earlier rounds, newest first.
 
     It is either configured, or a multiple of the median over recent rounds of the slowest survivor's time. The result
-    is recorded when the round opens, so a resumed round keeps it. ``_reply_window`` extends it for working sites.
+    is recorded when the round opens, so a resumed round keeps it. ``reply_window`` extends it for working sites.
     """
     slowest_per_round = (_slowest_s(entry, entry.closed.survivors) for entry in earlier if entry.closed)
     return deadline_after_s(config, (waited_s for waited_s in slowest_per_round if waited_s is not None))
@@ -93,7 +93,7 @@ def deadline_after_s(config: RoundConfig, slowest_s: Iterable[float]) -> float:
     if config.deadline_s != "auto":
         return float(config.deadline_s)
     slowest = list(itertools.islice(slowest_s, HISTORY_ROUNDS))
-    longest_s = _limits.longest_automatic_s(config)
+    longest_s = time_limits.longest_automatic_s(config)
     if not slowest:
         return longest_s
     expected = config.deadline_factor * statistics.median(slowest)
@@ -116,7 +116,7 @@ def equal_work(
     speeds: dict[str, tuple[int, float]] = {}
     for entry in itertools.islice(earlier, HISTORY_ROUNDS):
         for site, landed in entry.landed.items():
-            own_s = _history.own_time_s(landed) or 0.0
+            own_s = site_times.own_time_s(landed) or 0.0
             if site in speeds or own_s <= 0:
                 continue
             epoch_batches = math.ceil(landed.num_examples / training.batch_size)
@@ -173,5 +173,5 @@ def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
         return None if has_kept_updates else max(masked.each_s.values(), default=masked.waited_s)
     if not survivors or not set(survivors) <= entry.landed.keys():
         return None
-    waited_s = [own_s for site in survivors if (own_s := _history.own_time_s(entry.landed[site])) is not None]
+    waited_s = [own_s for site in survivors if (own_s := site_times.own_time_s(entry.landed[site])) is not None]
     return max((latency_s for latency_s in waited_s if latency_s <= entry.opened[-1].deadline_s), default=None)

@@ -13,7 +13,7 @@ from typing import Any
 
 from fl.aggregation import data_checks
 from fl.arrays import ArrayFile
-from fl.config._project.script import is_script
+from fl.projects.script import is_script
 
 HEADER = "fedfleet.split_by_content"
 

@@ -22,10 +22,9 @@ from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
 from fl.protocol.port import Failure
 from fl.protocol.tags import Tag, has_tag, with_tag
-from fl.system import state_directory
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
 from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED, UNCHECKED_CONTENT, has_same_test_set
-from fl.tasks.weights import _adapters, _weight_files
+from fl.tasks.weights import adapters, weight_files
 
 HEADER = "fedfleet.split"
 """Key in the header of a model file. A file without it was split by ``POSITION``."""
@@ -90,9 +89,9 @@ def of_model(path: str | Path | None, *, assume_pretrained: bool | None = None) 
     """Return the split method of a model file, if a path is given and the model is not a pretrained one."""
     if not path:
         return None
-    _adapters.refuse_peft_folder(Path(path))
+    adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
-        is_pretrained = _weight_files.HEADER in model.metadata and HEADER not in model.metadata
+        is_pretrained = weight_files.HEADER in model.metadata and HEADER not in model.metadata
         if assume_pretrained and not ancestry.is_from_run(model):
             return None
         return None if is_pretrained else method_of(model)
@@ -100,8 +99,8 @@ def of_model(path: str | Path | None, *, assume_pretrained: bool | None = None) 
 
 def check_initial_model(path: str | Path) -> None:
     """Refuse a pickle, a PEFT adapter or the model of an analysis as ``run.initial_model``, with a ``ConfigError``."""
-    _adapters.refuse_peft_folder(Path(path))
-    if Path(path).is_file() and _weight_files.is_pickle(Path(path)):
+    adapters.refuse_peft_folder(Path(path))
+    if Path(path).is_file() and weight_files.is_pickle(Path(path)):
         raise ConfigError(
             f"run.initial_model is {Path(path).name}, a pickle, which a centre never loads",
             hint="run fl run start on a machine that has the file and torch, which converts it",

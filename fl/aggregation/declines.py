@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fl.aggregation import weight_cap
-from fl.aggregation._ranges import WIDENINGS, Ranges
+from fl.aggregation.tensor_ranges import WIDENINGS, Ranges
 from fl.causes import Cause
 from fl.errors import RunError
 from fl.secagg.errors import DeclinedError

@@ -1,6 +1,6 @@
 """The server's request and reply loop: waits for enough sites, reads replies until a deadline, journals failures.
 
-The round engine and the workflows reach the sites through one ``Exchange``. Its waits for sites are in ``_waiting``.
+The round engine and the workflows reach the sites through one ``Exchange``. Its waits for sites are in ``site_waits``.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
 
 from fl.aggregation import data_checks, missing_state
-from fl.aggregation._waiting import MIN_RETRY_S, Waiter
-from fl.aggregation._waiting import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
-from fl.aggregation._window import Window as Window
-from fl.aggregation.approvals import PROBE
+from fl.aggregation.waiting.approvals import PROBE
+from fl.aggregation.waiting.site_waits import MIN_RETRY_S, Waiter
+from fl.aggregation.waiting.site_waits import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
+from fl.aggregation.waiting.wait_window import Window as Window
 from fl.causes import Cause
 from fl.data.holdout import BY_KEYS, parse_split
 from fl.errors import ConfigError, RunError, StorageError
-from fl.journal import _live, events
+from fl.journal import events, live
 from fl.journal.event_log import Journal, load_config
 from fl.journal.spool import UnusableError
 from fl.protocol.approval import is_pending
@@ -27,10 +27,10 @@ from fl.protocol.operations import CountClasses, InitialStep, RunQuery, computes
 from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RoundConfig
-from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
-from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
-from fl.system import disk
-from fl.system._formatting import format_utc
+from fl.runfile.timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
+from fl.runfile.timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
+from fl.system.files import disk
+from fl.system.formatting import format_utc
 from fl.tasks.data.fingerprints import STABLE, UNCHECKED, UNCHECKED_CONTENT
 
 T = TypeVar("T")
@@ -186,7 +186,7 @@ class Exchange(Waiter):
     def _check_own_disk(self) -> None:
         """Exit instead of blaming a site for a reply that the centre cannot store. The scheduler waits for space."""
         if self._suspender.is_enabled and disk._is_full(directory := self.journal.directory):
-            _live.mark_full(directory)
+            live.mark_full(directory)
             raise StorageError(
                 f"cannot write the sites' replies: the disk of {directory} is full", cause=Cause.UNWRITABLE
             )

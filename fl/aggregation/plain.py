@@ -9,19 +9,19 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from fl.aggregation import _history
-from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
-from fl.aggregation.suspension import WindowWait
 from fl.aggregation.variables import Broadcast
+from fl.aggregation.waiting import site_times
+from fl.aggregation.waiting.reply_window import ReplyWindow
+from fl.aggregation.waiting.suspension import WindowWait
 from fl.arrays import Layout
 from fl.causes import Cause, Reason
 from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
-from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
 from fl.protocol.port import OutlivesEngine, Reply, Request
+from fl.protocol.time_parts import IS_RESUMED, QUEUED_S
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], st
 
 @dataclasses.dataclass(slots=True)
 class _EarlyRequests:
-    """The requests of an attempt that were sent before its collection; see ``fl.workflows._head_start``."""
+    """The requests of an attempt that were sent before its collection; see ``fl.workflows.head_start``."""
 
     opened: events.RoundOpened
     request: Request
@@ -181,7 +181,7 @@ class PlainCollector:
                     self.exchange.sites.ask(to_ask, request, model)
             sent_at |= dict.fromkeys(to_ask, clock.monotonic())
             needed = opened.quorum - len(entry.landed)
-            window = ReplyWindow(self.exchange, opened.deadline_s, history_of=_history.of_training, needed=needed)
+            window = ReplyWindow(self.exchange, opened.deadline_s, history_of=site_times.of_training, needed=needed)
             for reply, _ in window.replies(request, sent_at, until_s=next_s):
                 waited_s = round(clock.monotonic() - sent_at.pop(reply.site), 3)
                 timed = _with_timing(reply, window.queued_s(reply.site), is_resumed=is_resumed)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.config import load, to_dict
-from fl.config._run_kinds import kind_of
+from fl.config.run_kinds import kind_of
 from fl.errors import ConfigError
 from fl.journal import events
 from fl.metrics.risk_scores import NOISED_BINS

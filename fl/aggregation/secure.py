@@ -23,37 +23,38 @@ import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import _clipping, _history, _ranges, declines, masked_metrics, private
-from fl.aggregation._negotiation import Negotiation
-from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation import clipping, declines, masked_metrics, private, tensor_ranges
 from fl.aggregation.aggregator import digest_of
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.masking import NO_SHARES, NOT_IN_ROSTER, SecureAggregator
+from fl.aggregation.negotiation import Negotiation
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected, train_operation
 from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast, check_maskable
+from fl.aggregation.waiting import site_times
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import F32, Layout
 from fl.causes import Cause
 from fl.errors import ConfigError, RunError
-from fl.journal import _live, events, spool
+from fl.journal import events, live, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.protocol import contributors, metric_parts, private_sum, round_metrics
-from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import with_opening
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.tags import Tag, has_tag
+from fl.protocol.time_parts import IS_RESUMED
 from fl.runfile import RunConfig
-from fl.secagg import _flags
+from fl.secagg import clipping_flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.driver import SessionCallbacks
 from fl.secagg.errors import DeclinedError, RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.storage import ROSTER
-from fl.system._hashes import MIN_BLAKE3_BYTES
+from fl.system.files.hashes import MIN_BLAKE3_BYTES
 from fl.system.text import counted
 
 __all__ = ["NOT_IN_ROSTER", "Credentials", "SecureCollector"]
@@ -98,7 +99,7 @@ class SecureCollector:
         self.terms = private.terms_of(config)
         self._broadcast = Broadcast(self.journal, strategy, config.secagg)
         self._negotiation = Negotiation(exchange, config.secagg)
-        self._ranges = _ranges.Ranges()
+        self._ranges = tensor_ranges.Ranges()
         self._uses_blake3 = False
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
@@ -165,12 +166,14 @@ class SecureCollector:
         spent = SessionStore(self.journal.round_directory(opened.round), entry.spent_attempt)
         self._ranges = spent.ranges() if spent.exists else self._ranges_after(opened, layout, entry.declines)
 
-    def _ranges_after(self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]) -> _ranges.Ranges:
+    def _ranges_after(
+        self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]
+    ) -> tensor_ranges.Ranges:
         """Return the ranges of an attempt that follows these declines."""
         wanted = self._wanted_ranges(opened.round)
         if opened.round == 1:
             with self._broadcast.open() as model:
-                wanted = _ranges.initial(self.section, layout.split(model.vector_P))
+                wanted = tensor_ranges.initial(self.section, layout.split(model.vector_P))
         level = declines.level_of(declined)
         return self._negotiation.ranges(opened, layout, wanted, level=level, fixed=self._broadcast.fixed_ranges)
 
@@ -182,7 +185,7 @@ class SecureCollector:
     def _next_ranges(self, number: int, mean_P: F32) -> dict[str, float]:
         """Return the ranges that a round's sum calls for."""
         with self._broadcast.open() as model:
-            return _ranges.grow(
+            return tensor_ranges.grow(
                 self.section.clip,
                 self._wanted_ranges(number),
                 self._ranges,
@@ -350,7 +353,7 @@ class SecureCollector:
         state = self.journal.state
         keys = self._broadcast.range_keys
         is_uniform = self._broadcast.is_uniform
-        warnings = _clipping.of_sum(
+        warnings = clipping.of_sum(
             number, result, section, session.config, layout, self._ranges, keys, is_uniform=is_uniform
         )
         if self.config.round.work == "equal_time" and number > 1:
@@ -369,7 +372,7 @@ class SecureCollector:
                     f"secure aggregation clipped updates in {clipped_rounds} of {counted(number, 'round')}: "
                     f"{counted(sum(counts), 'value')} in all; raise {keys}"
                 )
-        for warning in _clipping.unreported(warnings, state.warnings):
+        for warning in clipping.unreported(warnings, state.warnings):
             self.exchange.warn(warning)
 
     def _side_names(self, number: int) -> tuple[str, ...]:
@@ -379,7 +382,7 @@ class SecureCollector:
         if self._evaluates(number):
             names += round_metrics.evaluation_names(metrics, self._listed, self._classes)
         return metric_parts.with_tally(
-            (*dict.fromkeys(names), round_metrics.IDLE, round_metrics.WITHHELD, *_flags.NAMES)
+            (*dict.fromkeys(names), round_metrics.IDLE, round_metrics.WITHHELD, *clipping_flags.NAMES)
         )
 
     @property
@@ -463,7 +466,7 @@ class _Attempt(SessionCallbacks):
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
         if self._published_waiting:
-            _live.save_stage(exchange.journal.directory, None)
+            live.save_stage(exchange.journal.directory, None)
 
     def _has_quorum(self) -> bool:
         """Return whether this stage has accepted enough replies for both the protocol and the round."""
@@ -482,9 +485,9 @@ class _Attempt(SessionCallbacks):
         if stage not in ("agree", "unmask"):
             needed = max(needed, self._opened.quorum)
         if stage == "mask":
-            return ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
+            return ReplyWindow(exchange, common_s, history_of=site_times.of_training, needed=needed)
         section = self._collector.section
-        return ReplyWindow.for_stage(exchange, section, common_s, history_of=_history.of_training, needed=needed)
+        return ReplyWindow.for_stage(exchange, section, common_s, history_of=site_times.of_training, needed=needed)
 
     def _publish(self, waiting: Collection[str]) -> None:
         """Save the replies to the open stage for the status of a centre's run."""
@@ -493,14 +496,14 @@ class _Attempt(SessionCallbacks):
         if not self._collector.exchange._suspender.is_enabled or now - self._published_at < _PUBLISH_EVERY_S:
             return
         if len(waiting) != self._published_waiting:
-            stage = _live.OpenStage(
+            stage = live.OpenStage(
                 round=self._opened.round,
                 attempt=self._opened.attempt,
                 stage=self.stage,
                 answered=len(self._latency_s),
                 waiting=sorted(waiting),
             )
-            _live.save_stage(journal.directory, stage)
+            live.save_stage(journal.directory, stage)
             self._published_at = now
             self._published_waiting = len(waiting)
 

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import numpy as np
 
-from fl.aggregation._ranges import Ranges
+from fl.aggregation.tensor_ranges import Ranges
 from fl.config import load, to_dict
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor, write_all
 from fl.system.files import open_atomic, write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor, write_all
 
 
 class SessionStore:

@@ -6,7 +6,7 @@ higher one leaves each site fewer quantisation steps.
 
 from __future__ import annotations
 
-from fl.aggregation import _clipping
+from fl.aggregation import clipping
 from fl.errors import RunError
 from fl.runfile import SecAggSection
 from fl.secagg.profiles import profile_named
@@ -24,7 +24,7 @@ def of_total(section: SecAggSection, total: int, *, num_counted: int, cohort_siz
     ring = profile_named(section.profile)
     max_quantised = ring.q_max(min(cohort_size, ring.max_sites))  # the first round refuses a larger cohort
     steps = max_quantised * cohort_size / num_counted / 2  # the counted sites' weights add up to at least 1/2
-    is_coarse = _clipping.rounding_noise(1.0, cohort_size, steps) > _clipping.NEGLIGIBLE_NOISE
+    is_coarse = clipping.rounding_noise(1.0, cohort_size, steps) > clipping.NEGLIGIBLE_NOISE
     if total > MAX_CAP or (total > section.weight_cap and is_coarse):
         raise RunError(
             f"secagg.weight_cap is not set, and the sites' total weight, at most {total:,}, would round updates "

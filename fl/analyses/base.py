@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 import numpy.typing as npt
 
 from fl import disclosure
-from fl.analyses import _coverage, evaluation
-from fl.analyses._cells import Cell
-from fl.analyses._incomplete import Gap
+from fl.analyses import coverage, evaluation
 from fl.analyses.codec import Field
+from fl.analyses.controlled_cells import Cell
 from fl.analyses.estimates import Estimates
+from fl.analyses.incomplete import Gap
 from fl.analyses.rows import Rows, TableSource, _Nullable
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
-from fl.data import _row_rule, data_warnings
+from fl.data import data_warnings, row_rule
 from fl.errors import ConfigError, TaskError
 from fl.queries.evaluation import SelfEvaluating
 from fl.system.files import _convert_paths
@@ -129,7 +129,7 @@ class Analysis(TableOptions, SelfEvaluating):
         return None
 
     def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
-        """At a site: return the shares of people in each cell of a step; see ``fl.data._people``."""
+        """At a site: return the shares of people in each cell of a step; see ``fl.data.people_counts``."""
         raise NotImplementedError
 
     def scope(self) -> Scope:
@@ -153,13 +153,13 @@ class Analysis(TableOptions, SelfEvaluating):
         """
         return {}
 
-    def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:  # noqa: D102
+    def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:
         site = self._with_row_rule(site, model)
-        if _row_rule.TENSOR not in model and (nullable := self._nullable()):
-            rule = _row_rule.describe_old_rule(nullable)
+        if row_rule.TENSOR not in model and (nullable := self._nullable()):
+            rule = row_rule.describe_old_rule(nullable)
             warning = f"{rule}, because the model was fitted without them; fit it again to include them"
             data_warnings.warn(warning, public=warning)
-        tensors = {name: tensor for name, tensor in model.items() if name != _row_rule.TENSOR}
+        tensors = {name: tensor for name, tensor in model.items() if name != row_rule.TENSOR}
         return evaluation.evaluate(self, tensors, site, asked)
 
     def _evaluated_people(self, site: Site) -> I64 | None:
@@ -218,18 +218,18 @@ class Analysis(TableOptions, SelfEvaluating):
         return [name for name in dict.fromkeys([*self._filter_columns(), *nullable]) if name not in handled]
 
     def _nullable(self) -> _Nullable:
-        """Return the columns for which the rules of ``fl.data._row_rule`` can differ, with their terms."""
+        """Return the columns for which the rules of ``fl.data.row_rule`` can differ, with their terms."""
         return {}
 
     def _nullable_at(self, site: Site) -> _Nullable:
         """Return ``_nullable`` under the site's rule."""
-        return self._nullable() if _row_rule.of_access(site.access) == _row_rule.BY_TERM else {}
+        return self._nullable() if row_rule.of_access(site.access) == row_rule.BY_TERM else {}
 
     def _with_row_rule(self, site: Site, model: Arrays) -> Site:
         """Return the site with the rule by which a model was fitted."""
-        if _row_rule.TENSOR in model or not self._nullable():
+        if row_rule.TENSOR in model or not self._nullable():
             return site
-        return dataclasses.replace(site, access=dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN))
+        return dataclasses.replace(site, access=dataclasses.replace(site.access, row_rule=row_rule.BY_COLUMN))
 
     def _read_rows(self, source: TableSource, site: Site, part: Part) -> Rows:
         return source.read_rows(site, part, self.optional_columns(), _nullable=self._nullable_at(site))
@@ -272,7 +272,7 @@ class Analysis(TableOptions, SelfEvaluating):
             fitted, tested = self.read(site), self.read(site, "evaluation")
         except TaskError as err:
             return dataclasses.replace(summary, refused=(format_error(err),))
-        _coverage.warn_of_columns(self, fitted)
+        coverage.warn_of_columns(self, fitted)
         notes = summary.notes
         for criterion, (rows, _), (more, _) in zip(self._criteria(), fitted._excluded, tested._excluded, strict=False):
             notes += (f"the criterion {criterion} excludes {counted(rows + more, 'row')}",)
@@ -280,28 +280,28 @@ class Analysis(TableOptions, SelfEvaluating):
             notes += (f"{counted(dropped, 'row has', 'rows have')} a missing value, and will be left out",)
         return dataclasses.replace(summary, training=len(fitted), evaluation=len(tested), notes=notes)
 
-    def used_columns(self) -> tuple[str, ...]:  # noqa: D102
+    def used_columns(self) -> tuple[str, ...]:
         return self.source().used_columns()
 
-    def check_access(self, site: Site) -> None:  # noqa: D102
+    def check_access(self, site: Site) -> None:
         self.source().check_access(site)
 
-    def patients(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:  # noqa: D102
+    def patients(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:
         return self.source().patients(site, part)
 
-    def person_ids(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:  # noqa: D102
+    def person_ids(self, site: Site, part: Literal["training", "evaluation"]) -> I64 | None:
         return self.source().person_ids(site, part)
 
-    def labels(self, source: Path | None) -> I64:  # noqa: D102
+    def labels(self, source: Path | None) -> I64:
         return self.source().labels(source)
 
-    def example_groups(self, source: Path | None) -> I64 | None:  # noqa: D102
+    def example_groups(self, source: Path | None) -> I64 | None:
         return self.source().example_groups(source)
 
-    def example_column(self, source: Path | None, column: str) -> list[str]:  # noqa: D102
+    def example_column(self, source: Path | None, column: str) -> list[str]:
         return self.source().example_column(source, column)
 
-    def write_shard(self, source: Path | None, indices: I64, directory: Path, *, columns: Sequence[str] = ()) -> None:  # noqa: D102
+    def write_shard(self, source: Path | None, indices: I64, directory: Path, *, columns: Sequence[str] = ()) -> None:
         self.source().write_shard(source, indices, directory, columns=columns)
 
     def model(self) -> NoReturn:
@@ -311,10 +311,10 @@ class Analysis(TableOptions, SelfEvaluating):
             public=True,
         )
 
-    def train_data(self, site: Site) -> NoReturn:  # noqa: D102
+    def train_data(self, site: Site) -> NoReturn:
         self.model()
 
-    def evaluation_data(self, site: Site) -> NoReturn:  # noqa: D102
+    def evaluation_data(self, site: Site) -> NoReturn:
         self.model()
 
 

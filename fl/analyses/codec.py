@@ -61,10 +61,10 @@ class Reals(Field):
     count: int
 
     @property
-    def size(self) -> int:  # noqa: D102
+    def size(self) -> int:
         return self.count * REAL_DIGITS
 
-    def encode(self, values: npt.ArrayLike) -> I64:  # noqa: D102
+    def encode(self, values: npt.ArrayLike) -> I64:
         values_V = np.asarray(values, np.float64).reshape(self.count)
         if not (np.abs(values_V) < 2.0 ** (BITS * REAL_DIGITS - FRACTION_BITS)).all():
             raise OverflowError
@@ -74,7 +74,7 @@ class Reals(Field):
         digits_P: I64 = (np.sign(values_V)[:, None] * digits_VD).astype(np.int64).ravel()
         return digits_P
 
-    def decode(self, sum_P: I64) -> F64:  # noqa: D102
+    def decode(self, sum_P: I64) -> F64:
         totals = (limbs.number_of(digits, BITS) for digits in sum_P.reshape(-1, REAL_DIGITS).tolist())
         return np.array([total / (1 << FRACTION_BITS) for total in totals], np.float64)
 
@@ -91,14 +91,14 @@ class Integers(Field):
             raise ValueError(f"bits is {self.bits}, must be 1 to 50")
 
     @property
-    def size(self) -> int:  # noqa: D102
+    def size(self) -> int:
         return self.count * len(self._shifts)
 
     @property
     def _shifts(self) -> I64:
         return np.arange(0, self.bits, BITS, dtype=np.int64)
 
-    def encode(self, values: npt.ArrayLike) -> I64:  # noqa: D102
+    def encode(self, values: npt.ArrayLike) -> I64:
         given_V = np.asarray(values).reshape(self.count)
         if not ((-(1 << self.bits) < given_V) & (given_V < 1 << self.bits)).all():
             raise OverflowError
@@ -108,7 +108,7 @@ class Integers(Field):
         digits_P: I64 = np.sign(values_V)[:, None] * (np.abs(values_V)[:, None] >> self._shifts & ((1 << BITS) - 1))
         return digits_P.ravel()
 
-    def decode(self, sum_P: I64) -> I64:  # noqa: D102
+    def decode(self, sum_P: I64) -> I64:
         total_V: I64 = (sum_P.reshape(self.count, len(self._shifts)) << self._shifts).sum(axis=1)
         return total_V
 
@@ -124,10 +124,10 @@ class Moments(Field):
     count: int
 
     @property
-    def size(self) -> int:  # noqa: D102
+    def size(self) -> int:
         return self.count * sum(_MOMENT_DIGITS)
 
-    def encode(self, values: npt.ArrayLike) -> I64:  # noqa: D102
+    def encode(self, values: npt.ArrayLike) -> I64:
         values_NC = np.asarray(values, np.float64)
         if values_NC.ndim != 2 or values_NC.shape[1] != self.count:
             raise ValueError(f"the shape is not (rows, {self.count})")
@@ -140,7 +140,7 @@ class Moments(Field):
                 digits += limbs.digits_of(total, length, BITS)
         return np.array(digits, np.int64)
 
-    def decode(self, sum_P: I64) -> F64:  # noqa: D102
+    def decode(self, sum_P: I64) -> F64:
         result = np.zeros((3, self.count))
         for column, digits in enumerate(sum_P.reshape(self.count, sum(_MOMENT_DIGITS))):
             parts = np.split(digits, np.cumsum(_MOMENT_DIGITS[:-1]))

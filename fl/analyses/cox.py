@@ -18,27 +18,27 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import dependence
-from fl.analyses._cells import ALL, Cell, of_columns, where
-from fl.analyses._errors import TermError
-from fl.analyses._formulas.reading import UNSET
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
+from fl.analyses.controlled_cells import ALL, Cell, of_columns, where
 from fl.analyses.dependence import Dependence
+from fl.analyses.errors import TermError
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import _by_site, _inference, newton
+from fl.analyses.formulas.reading import UNSET
+from fl.analyses.regression import by_site, inference, newton
 from fl.analyses.regression.design import Basis, check_cell, is_constant, read_vector
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
-from fl.analyses.survival import _proportional_hazards
-from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
+from fl.analyses.survival import proportional_hazards
 from fl.analyses.survival.concordance import count_pairs
+from fl.analyses.survival.intervals import IntervalLikelihood, Intervals
 from fl.analyses.survival.risk_sets import PartialLikelihood, RiskSets
 from fl.analyses.survival.time_grid import _merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
-from fl.config._bounds import NonNegative, check_bounds
+from fl.config.bounds import NonNegative, check_bounds
 from fl.errors import ConfigError, RunError, TaskError
-from fl.metrics import _distributions
+from fl.metrics import distributions
 from fl.system.text import counted
 
 MOMENTS, LIKELIHOOD, DIAGNOSTICS = "moments", "likelihood", "diagnostics"
@@ -55,7 +55,7 @@ MIN_EVENTS_PER_TERM, MIN_CLUSTERS = 10, 30
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Cox(_inference.Regression, TimeToEvent):
+class Cox(inference.Regression, TimeToEvent):
     """Cox regression with a baseline hazard for each site.
 
     The estimates are those of the pooled rows with the sites as strata. The model predicts the log hazard ratio against
@@ -179,10 +179,10 @@ class Cox(_inference.Regression, TimeToEvent):
         design = self.design
         if step.name == MOMENTS:
             more = {name: Moments(1) for name, is_set in [("times", self.ph_test), ("weights", self.weights)] if is_set}
-            counts = _inference.level_fields(self, step) | dependence.fields(step)
+            counts = inference.level_fields(self, step) | dependence.fields(step)
             return design.fields() | {"events": Integers(1), **more} | counts
-        if self._reveals_site() and step.name in _by_site.STEPS:
-            return _by_site.fields(self, step)
+        if self._reveals_site() and step.name in by_site.STEPS:
+            return by_site.fields(self, step)
         if step.name not in (LIKELIHOOD, DIAGNOSTICS):
             raise TaskError(f"the task cox has only the steps {MOMENTS}, {LIKELIHOOD} and {DIAGNOSTICS}", public=True)
         terms = len(design.basis(step))
@@ -192,7 +192,7 @@ class Cox(_inference.Regression, TimeToEvent):
         if self.robust or self._is_dependent(step):
             fields |= {"scores": Reals(terms * (terms + 1) // 2), "clusters": Integers(1)}
         if self.ph_test:
-            fields |= _proportional_hazards.fields(terms, is_robust=self._is_dependent(step))
+            fields |= proportional_hazards.fields(terms, is_robust=self._is_dependent(step))
         return fields
 
     def _is_dependent(self, step: Step) -> bool:
@@ -201,8 +201,8 @@ class Cox(_inference.Regression, TimeToEvent):
 
     def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
-        if self._reveals_site() and step.name in _by_site.STEPS:
-            return _by_site.answer(self, step, rows)
+        if self._reveals_site() and step.name in by_site.STEPS:
+            return by_site.answer(self, step, rows)
         design, time_N, event_N = self.design, rows[self.time], rows[self.event]
         values: dict[str, npt.ArrayLike] = {}
         if step.name == MOMENTS:
@@ -210,7 +210,7 @@ class Cox(_inference.Regression, TimeToEvent):
                 values["times"] = self._transform(time_N[event_N > 0, None])
             if self.weights:
                 values["weights"] = rows[self.weights][:, None]
-            values |= _inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
+            values |= inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
             return design.answer(rows) | {"events": [np.count_nonzero(event_N)]} | values
         basis = design.basis(step)
         coefficients_T = read_vector(step, "coefficients", len(basis))
@@ -225,7 +225,7 @@ class Cox(_inference.Regression, TimeToEvent):
             tested = IntervalLikelihood(sets, basis.matrix(rows), coefficients_T, is_efron=self.ties != "breslow")
             time_E = (self._transform(time_N[sets.events_E]) - centre) / scale
             cluster_N = rows._cluster_keys() if self._is_dependent(step) else None
-            values |= _proportional_hazards.answer(tested, time_E, cluster_N)
+            values |= proportional_hazards.answer(tested, time_E, cluster_N)
         risk_N = basis.model(coefficients_T).margin(rows.matrix(basis.design.columns))
         return values | {"pairs": np.divide(self._pairs(rows, risk_N), _PAIRS_UNIT)}
 
@@ -253,7 +253,7 @@ class Cox(_inference.Regression, TimeToEvent):
 
     def _fit(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        total = yield _inference.first_step(options, robust=self.robust, ridge=self.ridge)
+        total = yield inference.first_step(options, robust=self.robust, ridge=self.ridge)
         events = int(total["events"][0])
         if not events:
             raise RunError(
@@ -295,8 +295,8 @@ class Cox(_inference.Regression, TimeToEvent):
         step = step_at(DIAGNOSTICS, solution.coefficients_P)
         diagnostics = yield Step(step.name, {**step.arguments, dependence.KEY: True}) if dependent else step
         found = self._estimates(basis, solution, diagnostics, events, options, dependent)
-        found = _inference.with_levels(found, self, total, options.min_cell)
-        return (yield from _by_site.extend(found, self, solution, step_at, options))
+        found = inference.with_levels(found, self, total, options.min_cell)
+        return (yield from by_site.extend(found, self, solution, step_at, options))
 
     def predict(self, model: Arrays, rows: Rows) -> F64:
         """Return each row's log hazard ratio."""
@@ -343,7 +343,7 @@ class Cox(_inference.Regression, TimeToEvent):
         if self.ph_test:
             labels = [term.label for term in basis.terms]
             kind = " This test is robust." if dependent else " This test is not robust." * bool(self.robust)
-            checks["proportional_hazards"] = _proportional_hazards.table(diagnostics, solution, labels)
+            checks["proportional_hazards"] = proportional_hazards.table(diagnostics, solution, labels)
             notes.append(
                 f"Proportional hazards are tested against a trend in {'log ' * (self.ph_test == 'log')}time. A small "
                 f"p-value suggests that a hazard ratio changes over time.{kind}"
@@ -357,7 +357,7 @@ class Cox(_inference.Regression, TimeToEvent):
             summary["likelihood_ratio"] = statistic = max(0.0, 2 * (solution.first.loss - solution.loss))
             if dependent:  # the likelihood ratio then has no chi-squared distribution
                 summary["wald"] = statistic = _wald(solution, covariance_TT)
-            p_value = math.nan if math.isnan(statistic) else _distributions.chi_squared_sf(statistic, solution.rank)
+            p_value = math.nan if math.isnan(statistic) else distributions.chi_squared_sf(statistic, solution.rank)
             summary |= {"df": solution.rank, "p_value": p_value, "aic": 2 * (solution.loss + solution.rank)}
             summary |= {"clusters": dependent.clusters} if dependent.clusters else {}
             summary |= {"robust": True} if dependent else {}
@@ -370,7 +370,7 @@ class Cox(_inference.Regression, TimeToEvent):
             notes=[*notes, *basis.notes(solution)],
             model=basis.model(solution.coefficients_P).to_arrays(),
         )
-        return _inference.with_tests(found, self, basis, covariance_TT, options.confidence)
+        return inference.with_tests(found, self, basis, covariance_TT, options.confidence)
 
     def _inference_notes(
         self, solution: newton.Solution, diagnostics: Total, events: int, dependent: Dependence

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fl.arrays import Arrays
-from fl.system._json_types import to_json_types
+from fl.system.json_types import to_json_types
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,7 +17,7 @@ from fl.analyses.rows import Rows
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import _examples, pooled, ranking
+from fl.metrics import example_parts, pooled, ranking
 from fl.queries.suppression import min_cell_of
 from fl.tasks.interface.site import Site
 from fl.tasks.shards import Part
@@ -28,10 +28,10 @@ class Predictive(Protocol):
     """The methods of ``fl.analyses.Analysis`` that an evaluation uses."""
 
     def _outcome(self) -> tuple[str, tuple[Any, ...]]: ...
-    def read(self, site: Site, part: Part) -> Rows: ...  # noqa: D102
-    def predict(self, model: Arrays, rows: Rows) -> F64: ...  # noqa: D102
-    def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]: ...  # noqa: D102
-    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]: ...  # noqa: D102
+    def read(self, site: Site, part: Part) -> Rows: ...
+    def predict(self, model: Arrays, rows: Rows) -> F64: ...
+    def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]: ...
+    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]: ...
 
 
 def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:
@@ -85,9 +85,9 @@ def default_means(predictions_N: F64, targets_N: F64, *, is_classifier: bool) ->
     if is_classifier:
         losses_N = np.logaddexp(0, np.where(targets_N == 1, -predictions_N, predictions_N))
         hits_N = ((predictions_N > 0) == (targets_N == 1)).astype(np.float64)
-        return {"loss": _examples.mean_of("loss", losses_N), "accuracy": _examples.mean_of("accuracy", hits_N)}
+        return {"loss": example_parts.mean_of("loss", losses_N), "accuracy": example_parts.mean_of("accuracy", hits_N)}
     errors_N = predictions_N - targets_N
-    return {"loss": _examples.mean_of("loss", errors_N**2), "mae": _examples.mean_of("mae", np.abs(errors_N))}
+    return {"loss": example_parts.mean_of("loss", errors_N**2), "mae": example_parts.mean_of("mae", np.abs(errors_N))}
 
 
 def poisson_loss(means_N: F64, counts_N: F64) -> float:

@@ -19,18 +19,18 @@ import numpy as np
 
 from fl import seeding
 from fl.analyses import export_graphs
-from fl.analyses._formulas.export import derive, plausible_rows
-from fl.analyses._manifest import manifest_of, offsets_of
 from fl.analyses.base import Analysis
 from fl.analyses.cox import Cox
+from fl.analyses.formulas.export import derive, plausible_rows
 from fl.analyses.gbdt.task import BoostedTrees
 from fl.analyses.gbdt.trees import Forest
 from fl.analyses.glm import GLM
+from fl.analyses.manifest import manifest_of, offsets_of
 from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables
-from fl.data._expressions import Expression, apply
+from fl.data.expressions import Expression, apply
 from fl.errors import TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input

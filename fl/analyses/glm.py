@@ -5,7 +5,7 @@ standard errors). With site effects, each site profiles out its own intercept an
 means. That gives the slopes and standard errors of a model with site indicators, whose rows of the Hessian would be
 single sites' sums.
 
-With Firth's correction, the step ``firth`` follows each ``likelihood``; see ``regression._firth``.
+With Firth's correction, the step ``firth`` follows each ``likelihood``; see ``regression.firth``.
 
 Shape letters: N rows, B rows of a block, G groups of a block, T terms, P parameters.
 """
@@ -21,11 +21,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import dependence, evaluation
-from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
+from fl.analyses.controlled_cells import ALL, Cell, of_columns, where
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import _by_site, _inference, glm_fit, newton
+from fl.analyses.regression import by_site, glm_fit, inference, newton
 from fl.analyses.regression.design import Basis, invalid_argument, read_vector
 from fl.analyses.regression.glm_families import FAMILIES, Fitted, saturated_log_likelihood
 from fl.analyses.regression.glm_options import GLMOptions
@@ -50,7 +50,7 @@ class GLM(GLMOptions):
 
     kind: ClassVar[str] = "glm"
 
-    def scope(self) -> Scope:  # noqa: D102
+    def scope(self) -> Scope:
         return Scope(terms=self.design.size + 1)
 
     def _event_column(self) -> str | None:
@@ -64,7 +64,7 @@ class GLM(GLMOptions):
         others = Cell(f"a non-event in {self.target}", "add sites", lambda rows: self._targets(rows) < 1)
         return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns), *self.design._cells]
 
-    def check_rows(self, rows: Rows) -> None:  # noqa: D102
+    def check_rows(self, rows: Rows) -> None:
         targets_N = rows[self.target]
         counts = (self.target, self.trials) if self.trials else (self.target,) * (self._distribution == "poisson")
         for column in counts:
@@ -94,12 +94,12 @@ class GLM(GLMOptions):
             )
 
     def _fit_fields(self, step: Step) -> Mapping[str, Field]:
-        if self._reveals_site() and step.name in _by_site.STEPS:
-            return _by_site.fields(self, step)
+        if self._reveals_site() and step.name in by_site.STEPS:
+            return by_site.fields(self, step)
         self._check_name(step)
         if step.name == "moments":
             fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
-            fields |= _inference.level_fields(self, step) | dependence.fields(step)
+            fields |= inference.level_fields(self, step) | dependence.fields(step)
             return fields | ({"weighted": Moments(7)} if self._is_weighted else {})
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
@@ -110,11 +110,11 @@ class GLM(GLMOptions):
         return {"variances": Reals(parameters), "clusters": Integers(1), **pairs}
 
     def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
-        if self._reveals_site() and step.name in _by_site.STEPS:
-            return _by_site.answer(self, step, rows)
+        if self._reveals_site() and step.name in by_site.STEPS:
+            return by_site.answer(self, step, rows)
         self._check_name(step)
         if step.name == "moments":
-            counts = _inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
+            counts = inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
             return self.design.answer(rows) | self._describe_outcome(rows) | counts
         local = self._evaluate(step, rows)
         if step.name in ("sandwich", "firth"):
@@ -148,7 +148,7 @@ class GLM(GLMOptions):
             means["loss"] = evaluation.poisson_loss(predictions_N, rows[self.target])
         return means
 
-    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:  # noqa: D102
+    def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
         if self._distribution != "poisson":
             return {}
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}

@@ -15,11 +15,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses import dependence
-from fl.analyses._cells import SHARES, Cell
-from fl.analyses._formulas.reading import UNSET, WithFormula
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
+from fl.analyses.controlled_cells import SHARES, Cell
 from fl.analyses.estimates import Estimates
+from fl.analyses.formulas.reading import UNSET, WithFormula
 from fl.analyses.regression.design import check_cell
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
@@ -28,15 +28,15 @@ from fl.analyses.survival.survival_curve import Curve, count_at_risk, estimate_c
 from fl.analyses.survival.time_grid import TimeGrid, _merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
-from fl.config._bounds import PositiveInt, check_bounds
-from fl.data import _people, tables
+from fl.config.bounds import PositiveInt, check_bounds
+from fl.data import people_counts, tables
 from fl.errors import ConfigError, RunError, TaskError
 from fl.privacy.noise import MAX_NORM
 from fl.protocol.tags import Tag, with_tag
 from fl.queries.noised import Noised, privacy_units
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
-from fl.tasks.builtin._filter import built_in_option
+from fl.tasks.builtin.row_filter import built_in_option
 from fl.tasks.builtin.tabular_survey import NO_YES
 from fl.tasks.data.survey import Survey
 from fl.tasks.interface.training import TrainingConfig
@@ -223,7 +223,10 @@ class KaplanMeier(WithFormula, TimeToEvent):
         if self.times:
             last_N, people_N = grid._round(time_N, np.floor), rows._person_keys()
             found["at_risk"] = [
-                (np.bincount(index_N[it], minlength=grid.groups), _people.count(index_N[it], people_N[it], grid.groups))
+                (
+                    np.bincount(index_N[it], minlength=grid.groups),
+                    people_counts.count(index_N[it], people_N[it], grid.groups),
+                )
                 for it in ((first_N <= index) & (index <= last_N) for index in self._named())
             ]
         if self._cells():
@@ -249,7 +252,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
         times, size = grid.shape[2], grid.size // 2
         event_N, cells_N = np.divmod(grid.cells(*self.outcomes(rows.values)), size)
         return [
-            np.bincount(cells_N[chosen], _people.shares(people_N[chosen], cells_N[chosen] // times), size)
+            np.bincount(cells_N[chosen], people_counts.shares(people_N[chosen], cells_N[chosen] // times), size)
             for chosen in (self._entries(rows) < times, event_N == 1)
         ]
 
@@ -273,7 +276,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
         shares = [None] * len(names)
         if SHARES in total.values:
             shares = list(total[SHARES].reshape(grid.shape).swapaxes(0, 1))
-            people_G, affected_G = total[SHARES].reshape(grid.shape).sum(axis=2) // _people.PERSON
+            people_G, affected_G = total[SHARES].reshape(grid.shape).sum(axis=2) // people_counts.PERSON
             self._check_totals(people_G, affected_G, options.min_cell, ("people", "people who have an event"))
         if self.entry and total["is_rounded"].any():
             self._check_rounded_entries(events_GT, at_risk_GT, waiting_GT)

@@ -14,17 +14,17 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses import _cells, _coverage, _exclusions, _incomplete, _omission
-from fl.analyses._errors import _naming
-from fl.analyses._omission import Omission
-from fl.analyses._study import Study
+from fl.analyses import controlled_cells, coverage, exclusions, incomplete, omissions
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
+from fl.analyses.errors import _naming
+from fl.analyses.omissions import Omission
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
+from fl.analyses.study import Study
 from fl.arrays import I64, Arrays, vector_of
 from fl.config import load, to_dict
-from fl.config._bounds import PositiveInt, check_bounds
+from fl.config.bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.protocol.contributors import Part
 from fl.protocol.operations import ANALYSIS
@@ -75,7 +75,7 @@ class AnalysisQuery(Query):
     coverage: bool = True
     """That the first sum also counts undecided rows, and sites without data."""
     by_term: bool | None = None
-    """That R's rule decides which rows a formula drops; see ``fl.data._row_rule``. Sites read neither this key nor the
+    """That R's rule decides which rows a formula drops; see ``fl.data.row_rule``. Sites read neither this key nor the
     previous one. Both are in the digest of a journaled sum, so a resumed fit replays only sums that have them."""
 
     kind: ClassVar[str] = ANALYSIS
@@ -123,7 +123,7 @@ class AnalysisQuery(Query):
             name: dataclasses.asdict(_PartQuery(it.step, it.arguments, it.length)) for name, (it, _) in parts.items()
         }
         if omission.columns:
-            arguments[_omission.KEY] = to_dict(omission)
+            arguments[omissions.KEY] = to_dict(omission)
         length = HEAD + PREFIX.size + sum(it.length for it in queries)
         query = dataclasses.replace(
             queries[0], step=_JOINED, arguments=arguments, arrays=_digest(arrays), length=length
@@ -132,19 +132,19 @@ class AnalysisQuery(Query):
 
     def _split(self, sum_P: I64) -> dict[str, I64]:
         """Return the sum of each part of a joined query."""
-        names = sorted(self.arguments.keys() - {_omission.KEY})
+        names = sorted(self.arguments.keys() - {omissions.KEY})
         ends = np.cumsum([HEAD + PREFIX.size, *(self.arguments[name]["length"] for name in names)])
         return dict(zip(names, np.split(sum_P, ends)[1:-1], strict=True))
 
     @property
     def _is_joined(self) -> bool:
         """Whether it is a study's query, and not a custom step of the same name."""
-        parts = [it for name, it in self.arguments.items() if name != _omission.KEY]
+        parts = [it for name, it in self.arguments.items() if name != omissions.KEY]
         return self.step == _JOINED and all(isinstance(it, Mapping) and "length" in it for it in parts)
 
     def _omitted(self) -> Omission:
         """Return what a joined query leaves out of its study."""
-        return load(Omission, self.arguments.get(_omission.KEY, {}))
+        return load(Omission, self.arguments.get(omissions.KEY, {}))
 
     def _covered(self, task: Analysis) -> Mapping[str, Analysis]:
         """Return the parts, finished or not, on whose rows the answer may depend."""
@@ -221,18 +221,18 @@ class AnalysisQuery(Query):
         rows = _ROWS.read(self.fit, task, site)
         with np.errstate(all="ignore"):  # the flag reports what is not finite
             values = dict(task.answer(step, rows))
-            if _cells.CELLS in fields:
-                values[_cells.CELLS] = [cell.people(rows) for cell in task._cells()]
-            if _exclusions.FIELD in fields:
-                values[_exclusions.FIELD] = np.ravel(rows._excluded)
-            if _exclusions.BY_CAUSE in fields:
-                values[_exclusions.BY_CAUSE] = np.ravel(rows._by_cause)
-            if _coverage.FIELD in fields:
-                values[_coverage.FIELD] = _coverage.answer(task, rows)
-            if _incomplete.FIELD in fields:
-                values[_incomplete.FIELD] = _incomplete.answer(task._gaps(), rows)
-            if _cells.SHARES in fields:
-                values[_cells.SHARES] = task._shares(step, rows)
+            if controlled_cells.CELLS in fields:
+                values[controlled_cells.CELLS] = [cell.people(rows) for cell in task._cells()]
+            if exclusions.FIELD in fields:
+                values[exclusions.FIELD] = np.ravel(rows._excluded)
+            if exclusions.BY_CAUSE in fields:
+                values[exclusions.BY_CAUSE] = np.ravel(rows._by_cause)
+            if coverage.FIELD in fields:
+                values[coverage.FIELD] = coverage.answer(task, rows)
+            if incomplete.FIELD in fields:
+                values[incomplete.FIELD] = incomplete.answer(task._gaps(), rows)
+            if controlled_cells.SHARES in fields:
+                values[controlled_cells.SHARES] = task._shares(step, rows)
         try:
             parts, has_overflow = [field.encode(values[name]) for name, field in fields.items()], False
         except OverflowError:
@@ -265,17 +265,17 @@ class AnalysisQuery(Query):
 def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
     fields = dict(analysis.fields(step))
     if counts_people and number == 1:
-        fields[_cells.CELLS] = Integers(len(analysis._cells()))
+        fields[controlled_cells.CELLS] = Integers(len(analysis._cells()))
     if counts_people and (field := analysis._share_field(step)):
-        fields[_cells.SHARES] = field
-    if number == 1 and (reasons := _exclusions.reasons(analysis)):
-        fields[_exclusions.FIELD] = Integers(2 * len(reasons))
+        fields[controlled_cells.SHARES] = field
+    if number == 1 and (reasons := exclusions.reasons(analysis)):
+        fields[exclusions.FIELD] = Integers(2 * len(reasons))
     if number == 1:
-        fields[_coverage.FIELD] = Integers(_coverage.field_size(analysis))
+        fields[coverage.FIELD] = Integers(coverage.field_size(analysis))
         if criteria := analysis._criteria():
-            fields[_exclusions.BY_CAUSE] = Integers(4 * len(criteria))
+            fields[exclusions.BY_CAUSE] = Integers(4 * len(criteria))
     if number == 1 and (gaps := analysis._gaps()):
-        fields[_incomplete.FIELD] = Integers(_incomplete.field_size(gaps))
+        fields[incomplete.FIELD] = Integers(incomplete.field_size(gaps))
     return fields
 
 

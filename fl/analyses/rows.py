@@ -16,12 +16,12 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import data_warnings, identities, tables
-from fl.data._expressions import Expression
+from fl.data.expressions import Expression
 from fl.data.tables.patients import Patients
 from fl.errors import TaskError
 from fl.tasks.base import Site
-from fl.tasks.builtin import _filter
-from fl.tasks.builtin._filter_coding import find_miscoded
+from fl.tasks.builtin import row_filter
+from fl.tasks.builtin.filter_coding import find_miscoded
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.shards import Part
@@ -46,8 +46,8 @@ class Rows:
     dropped: int = 0
     _persons: I64 | None = None
     _derived: tuple[str, ...] = ()
-    _excluded: _filter.Excluded = ()
-    _by_cause: _filter.Excluded = ()
+    _excluded: row_filter.Excluded = ()
+    _by_cause: row_filter.Excluded = ()
     """For each criterion, what it excluded as false, and then as undecided."""
     _empty: tuple[str, ...] = ()
     """The filtered and nullable columns in which fewer than ``_min_cell`` of all the site's people have a value."""
@@ -99,7 +99,7 @@ class _Screening:
     values: dict[str, F64]
     criteria: list[F64]
     """1, 0, or NaN where a criterion is undecided."""
-    gaps: dict[str, _filter.Mask]
+    gaps: dict[str, row_filter.Mask]
     """By column, the rows that are dropped for lack of its value."""
 
 
@@ -175,9 +175,9 @@ class TableSource(Tabular):
         screening = self._screen(table, optional, _nullable or {})
         part_rows = split_rows(self, table, site_rows, site)[part]
         people_N = table.keys(person) if (person := site.people_column(self.group)) else None
-        selected, unmet = _filter.narrow(part_rows, (truths_N == 1 for truths_N in screening.criteria), people_N)
+        selected, unmet = row_filter.narrow(part_rows, (truths_N == 1 for truths_N in screening.criteria), people_N)
         causes = (passes_N for truths_N in screening.criteria for passes_N in (truths_N != 0, truths_N == 1))
-        kept, missing = _filter.narrow(selected, (~gaps_N for gaps_N in screening.gaps.values()), people_N)
+        kept, missing = row_filter.narrow(selected, (~gaps_N for gaps_N in screening.gaps.values()), people_N)
         empty = []
         for name in (*self._filter_columns(), *(_nullable or ())):
             known = site_rows[~np.isnan(self._read_operand(table, name)[site_rows])]
@@ -190,7 +190,7 @@ class TableSource(Tabular):
             people=len(np.unique(table.keys(person)[kept])) if person else None,
             dropped=len(selected) - len(kept),
             _excluded=unmet + missing,
-            _by_cause=_filter.narrow(part_rows, causes, people_N)[1],
+            _by_cause=row_filter.narrow(part_rows, causes, people_N)[1],
             _empty=tuple(empty),
             _miscoded=find_miscoded(self, table, site_rows, site),
             _site=site.id,

@@ -8,7 +8,7 @@ import typer
 
 from fl import console
 from fl.errors import ConfigError
-from fl.system import resources
+from fl.system.installation import resources
 
 
 def chart(

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fl.errors import ConfigError
-from fl.system import resources
 from fl.system.files import storage_error
+from fl.system.installation import resources
 
 
 def copy(name: str, to: Path | None) -> Path:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 import click
 from typer.core import TyperCommand, TyperGroup
 
-from fl.config._spelling import british
+from fl.config.spelling import british
 
 SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     "fl": {

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, JournalDirectory, Overrides
-from fl.commands._output import print_rows
-from fl.config._project.script import is_script
+from fl.commands.options import AsJson, JournalDirectory, Overrides
+from fl.commands.output import print_rows
 from fl.errors import ConfigError, RunError
+from fl.projects.script import is_script
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def plan(
     from fl.data.holdout import Holdout
     from fl.privacy.cost import attack_tpr_percent
     from fl.secagg.parameters import thresholds
-    from fl.system.extras import import_torch
+    from fl.system.installation.extras import import_torch
 
     config, section = _read(file, sites, overrides)
     terms, unit = terms_of(config), section.protects
@@ -216,16 +216,16 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
 
 
 def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[RunConfig, PrivacySection]:
-    from fl.config import plugins
-    from fl.runfile import RunConfig, _effects, _tables
+    from fl.projects import plugins
+    from fl.runfile import RunConfig, ineffective_keys, raw_tables
     from fl.runfile.masking import with_default_masking
     from fl.secagg.parameters import MIN_SITES
-    from fl.tasks._user_code._outline import of_source
+    from fl.tasks.user_code.outline import of_source
 
-    config = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
+    config = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or []))
     name = config.task["name"]
     outline = of_source(name, plugins._task_files(name, file.resolve().parent, config.code))
-    config = _effects.with_resolved_overlap(config, outline)
+    config = ineffective_keys.with_resolved_overlap(config, outline)
     if sites >= MIN_SITES:
         config = with_default_masking(config)
     if config.privacy is None:
@@ -268,7 +268,7 @@ def audit(
     """
     from fl.privacy.audit import BOUND_DELTA, GUESSES
     from fl.privacy.cost import epsilon_of
-    from fl.system.extras import import_torch
+    from fl.system.installation.extras import import_torch
 
     config, section = _read(file, sites)
     if config.kind.has_estimates:

@@ -12,7 +12,7 @@ from typing import Annotated, get_args
 import typer
 
 from fl import console
-from fl.commands._options import JournalDirectory, OpenBrowser
+from fl.commands.options import JournalDirectory, OpenBrowser
 from fl.errors import ConfigError
 from fl.report.facts import Format
 from fl.report.prices import NO_PRICES, read_prices

@@ -9,12 +9,12 @@ import typer
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.secagg.identity import Identity, fingerprint
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import parse_roster, read_roster
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 
 
 def key(

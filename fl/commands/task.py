@@ -14,9 +14,9 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from fl import console
-from fl.commands._options import AsJson, Encoding, PasswordFile
+from fl.commands.options import AsJson, Encoding, PasswordFile
 from fl.config import load
-from fl.config._task_specs import spec_of
+from fl.config.task_specs import spec_of
 from fl.config.toml import read_toml
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
@@ -24,17 +24,17 @@ from fl.errors import ConfigError, TaskError
 from fl.metrics import not_finite, pooled
 from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
-from fl.runfile import RunConfig, _tables, options
-from fl.system import _user_packages
-from fl.system.encodings import check_encoding
+from fl.runfile import RunConfig, options, raw_tables
+from fl.system import user_packages
 from fl.system.files import check_exists
+from fl.system.files.encodings import check_encoding
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
-from fl.tasks._user_code._outline import of_task
 from fl.tasks.data.summary import DataSummary, check_data
 from fl.tasks.interface.site import use_site
-from fl.tasks.registry._naming import site_names
+from fl.tasks.registry.naming import site_names
 from fl.tasks.trainer.loop import CentralResult, centralised
+from fl.tasks.user_code.outline import of_task
 
 EPOCHS = 10
 """The default of ``--epochs``. ``training.epochs`` of a run file is not used, because it applies per round."""
@@ -42,7 +42,7 @@ EPOCHS = 10
 MAX_CHECKED_SITES = 100
 """How many sites of a scenario ``fl data inspect`` reads."""
 
-SIMULATION_TABLES = _tables.SIMULATION_TABLES
+SIMULATION_TABLES = raw_tables.SIMULATION_TABLES
 """The tables that a scenario adds to a run file. ``fl data inspect`` reads only the natural sites from them."""
 _Data = Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")]
 
@@ -189,7 +189,7 @@ def sign(
         name, directory = code, Path()
         table = None
         if Path(code).is_file():
-            tables = _tables.deployed(read_toml(Path(code)))
+            tables = raw_tables.deployed(read_toml(Path(code)))
             config = RunConfig.from_dict(tables)
             name = str(config.task["name"])
             directory = Path(code).parent
@@ -265,7 +265,7 @@ def _read(name: str, encoding: str | None, used_table: str = "") -> tuple[Task, 
     check_encoding("--encoding", encoding)
     site = Site("local", task=SiteTask(encoding=encoding))
     path = Path(name)
-    _user_packages.add_project(path.parent)
+    user_packages.add_project(path.parent)
     if not name.endswith(".toml") and "/" not in name:
         return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), site
     config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key != used_table})

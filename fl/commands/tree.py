@@ -19,15 +19,15 @@ from typing import Annotated, Any
 import click
 import typer
 
-from fl.commands import _json_output
+from fl.commands import json_output
 from fl.commands.help import Command, Group
-from fl.config._spelling import british
+from fl.config.spelling import british
 
 SOURCES: Mapping[str, str] = {
     "demo": "server.commands.demo:demo",
-    "init": "fl.commands._init:init",
+    "init": "fl.commands.init:init",
     "up": "server.commands.federation:up",
-    "schema": "fl.commands._schema:schema",
+    "schema": "fl.commands.schema:schema",
     "sim": "simulations.commands:app",
     "sim train": "fl.commands.task:train",
     "data": "server.commands.data:app",
@@ -58,11 +58,11 @@ SOURCES: Mapping[str, str] = {
     "server dashboard": "server.commands.access.dashboard:dashboard",
     "server audit": "server.commands.access.audit:app",
     "server roster": "server.commands.centre._roster:app",
-    "server roster init": "fl.commands.roster:init",
-    "server roster add": "fl.commands.roster:add",
-    "server roster remove": "fl.commands.roster:remove",
-    "server roster sign-file": "fl.commands.roster:sign_file",
-    "server roster show": "fl.commands.roster:show",
+    "server roster init": "server.commands.centre.roster_files:init",
+    "server roster add": "server.commands.centre.roster_files:add",
+    "server roster remove": "server.commands.centre.roster_files:remove",
+    "server roster sign-file": "server.commands.centre.roster_files:sign_file",
+    "server roster show": "server.commands.centre.roster_files:show",
     "fleet": "edge.fleet.commands:app",
     "fleet chart": "fl.commands.chart:chart",
 }
@@ -139,9 +139,9 @@ def _assemble(paths: tuple[str, ...], load: Callable[[str], Any]) -> click.Group
     _use_help_layout(app)
     root = typer.main.get_command(app)
     assert isinstance(root, click.Group)
-    for path in _json_output.READERS:
+    for path in json_output.READERS:
         if command := _find(root, path.split()):
-            _json_output.add_option(command, path)
+            json_output.add_option(command, path)
     return root
 
 

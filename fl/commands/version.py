@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from fl import __version__
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.protocol.handshake import REVISION
 
 

@@ -1,6 +1,6 @@
 """Loads configuration: each TOML table is a frozen dataclass that validates itself on construction.
 
-A config class declares its keys as annotated fields, with the ranges of ``fl.config._bounds``, and checks them in
+A config class declares its keys as annotated fields, with the ranges of ``fl.config.bounds``, and checks them in
 ``__post_init__``. ``load`` builds such an object from a mapping, and rejects unknown keys with a suggestion.
 ``to_dict`` is its inverse, used to store a resolved configuration.
 
@@ -23,8 +23,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from fl.config import _keys, names
-from fl.config._fields import is_required
+from fl.config import key_matching, names
+from fl.config.fields import is_required
 from fl.config.toml import Retyped, RetypedBool, RetypedFloat, RetypedInt
 from fl.config.toml import read_toml as read_toml
 from fl.errors import ConfigError
@@ -68,8 +68,8 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     if table:
         return _load(cls, values, table)
     keys = _keys_of(typing.cast(type, cls))
-    with _keys.suggesting(lambda: keys, values):
-        return _load(cls, _keys.respelled(values, keys), table)
+    with key_matching.suggesting(lambda: keys, values):
+        return _load(cls, key_matching.respelled(values, keys), table)
 
 
 def _load(cls: type[T], values: Mapping[str, Any], table: str) -> T:
@@ -80,7 +80,7 @@ def _load(cls: type[T], values: Mapping[str, Any], table: str) -> T:
     arguments = {}
     for key in values:
         if key not in fields and key not in documented:
-            raise _keys.unknown_key(str(key), table, {name: key for key, name in documented.items()})
+            raise key_matching.unknown_key(str(key), table, {name: key for key, name in documented.items()})
     for key, value in values.items():
         name = documented.get(key, key)
         if name != key and name in values:
@@ -123,13 +123,13 @@ def to_dict(config: Any) -> dict[str, Any]:
 
 def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as the hint."""
-    close = _keys.closest(name, known := sorted(known))
+    close = key_matching.closest(name, known := sorted(known))
     hint = f"did you mean {close}?" if close else f"known: {', '.join(known) or 'none'}"
     return ConfigError(f"unknown {kind} {name}", hint=hint, code="unknown_name")
 
 
 @functools.cache
-def _keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> _keys.Keys:
+def _keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> key_matching.Keys:
     """Return the documented keys of a config class and of its sub-tables."""
     keys: dict[str, Any] = {}
     for field in (field for field in dataclasses.fields(cls) if field.init):

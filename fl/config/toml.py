@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from fl.errors import ConfigError
-from fl.system.encodings import file_encoding
+from fl.system.files.encodings import file_encoding
 
 MAX_BYTES = 4 * 1024 * 1024
 """Maximum file size; a fleet file with 20,000 sites needs half of it."""

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Literal
 
 from fl.config import load, to_dict
-from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
+from fl.data.declarations import Declarations
 from fl.errors import TaskError
 
 BLANK_ROWS_WARNING = (

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from fl.config import check_range, load, located, read_toml, to_dict
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.errors import ConfigError
-from fl.system.encodings import check_encoding
+from fl.system.files.encodings import check_encoding
 
 
 class OwnColumn(str):

@@ -13,7 +13,7 @@ import json
 from typing import Annotated, Any, ClassVar
 
 from fl.config import load, to_dict
-from fl.config._bounds import NonNegativeInt, Range, Share, check_bounds
+from fl.config.bounds import NonNegativeInt, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 DEFAULT_FRACTION = 0.2

@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.config import to_dict
-from fl.config._fields import default_of
+from fl.config.fields import default_of
 
 U64 = npt.NDArray[np.uint64]
 

@@ -26,7 +26,7 @@ import numpy.typing as npt
 from fl import seeding
 from fl.arrays import I64
 from fl.config import check_range, unknown
-from fl.config._bounds import NonNegative, Positive, PositiveInt, check_bounds
+from fl.config.bounds import NonNegative, Positive, PositiveInt, check_bounds
 from fl.data.groups import Groups
 from fl.errors import ConfigError
 from fl.system.text import counted

@@ -15,17 +15,17 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from fl import console
-from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
-from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
-from fl.aggregation.suspension import ApprovalWait, Suspender, WindowWait
+from fl.aggregation.waiting.approvals import FIRST_REPLY_TIMEOUT_S
+from fl.aggregation.waiting.suspension import ApprovalWait, Suspender, WindowWait
+from fl.aggregation.waiting.wait_rule import Availability, Requirement, Wait, decide
 from fl.causes import Reason
 from fl.flower.apps.contents import one_line
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.flower.wire.messages import reason_of
 from fl.journal.event_log import Journal
 from fl.protocol.approval import PROBE_MESSAGE_TYPE, is_pending, probe_interval_s
-from fl.system._formatting import format_utc
+from fl.system.formatting import format_utc
 
 WINDOW_POLL_S = 2.0
 

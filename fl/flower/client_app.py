@@ -14,27 +14,28 @@ from fl import disclosure
 from fl.analyses import Analysis
 from fl.config import load
 from fl.errors import ConfigError
-from fl.flower import files, records
-from fl.flower._error_location import allows_locations
+from fl.flower import records
+from fl.flower.error_location import allows_locations
+from fl.flower.grid import files
 from fl.flower.node import fingerprint_key, run_of, run_secret, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
-from fl.protocol._sent_base import needs_base
 from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
+from fl.protocol.sent_base import needs_base
 from fl.runfile import options
-from fl.system._hashes import algorithm_of
-from fl.system._task_times import timed
+from fl.system.current_task.task_times import timed
+from fl.system.files.hashes import algorithm_of
 from fl.tasks import registry
-from fl.tasks._keep_loaded.run import KeptRun, for_request
 from fl.tasks.base import Site, Task
-from fl.tasks.interface import _kept
+from fl.tasks.interface import loaded_parts
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.registry._naming import check_deployable
-from fl.tasks.registry._unloaded import UnloadedTask
-from fl.tasks.trainer import _ranks
-from fl.tasks.weights import _sent_base
-from fl.worker._version_slot import Order
+from fl.tasks.keep_loaded.run import KeptRun, for_request
+from fl.tasks.registry.naming import check_deployable
+from fl.tasks.registry.unloaded import UnloadedTask
+from fl.tasks.trainer import rank_processes
+from fl.tasks.weights import sent_base
+from fl.worker.version_slot import Order
 from fl.worker.worker import Worker
 
 app = ClientApp()
@@ -81,9 +82,9 @@ def _reporting_version(message: Message, context: Context) -> contextlib.Abstrac
     store = files.state_store()
     if store is None or (order := Order.read(store)) is None:
         return contextlib.nullcontext()
-    from fl.worker import _data_version  # imports the table readers, which other tasks do not need
+    from fl.worker import data_version  # imports the table readers, which other tasks do not need
 
-    return _data_version.reporting(store, order, site_of(context), records.read_split(message.content))
+    return data_version.reporting(store, order, site_of(context), records.read_split(message.content))
 
 
 def _answer(message: Message, context: Context) -> Reply:
@@ -122,7 +123,7 @@ def _answer(message: Message, context: Context) -> Reply:
 
     worker = _worker_for(message, context, task, training, site)
     ranks = int(context.node_config.get("fedfleet-ranks", 1))
-    with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files.attached_base()):
+    with rank_processes.allowed(ranks), loaded_parts.using(kept), sent_base.admitting(files.attached_base()):
         return worker.answer(job.request, arrays, payload, state)
 
 
@@ -152,14 +153,14 @@ def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[T
         check_deployable(task)
         return task
 
-    if _sent_base.digest_of(job.task):
+    if sent_base.digest_of(job.task):
         if not needs_base(job.request):  # a custom task's constructor may read the base
             task = UnloadedTask() if is_custom else create()
             return task, None
         folder = files.attached_base()
         if folder is None:
             raise ConfigError("run.send_base needs a fedfleet site, but this is a plain SuperNode")
-        job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))
+        job = dataclasses.replace(job, task=sent_base.with_folder(job.task, folder))
     if not computes(job.request):  # importing a custom task can take long, and a stage of keys does not need it
         is_checked = not is_custom or (job.request.stage == "advertise" and _FAILED in context.state)
         task = create() if is_checked else UnloadedTask()

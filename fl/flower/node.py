@@ -25,12 +25,12 @@ from fl.protocol.release import Release
 from fl.secagg.storage import IDENTITY
 from fl.system.standalone.fedfleet_generators import subkey
 from fl.tasks.base import Site
-from fl.tasks.runtime._work_directory import NODE_CONFIG_KEY as WORK_DIR
+from fl.tasks.runtime.work_directory import NODE_CONFIG_KEY as WORK_DIR
 from fl.worker.secagg import SecureSite
 
 RECORD, RELEASE = "secagg", "fedfleet.release"
 KEPT = "fedfleet.kept"
-"""The record of ``context.state`` with a training's outcome between attempts: ``fl.flower.secagg.kept_training``."""
+"""The record of ``context.state`` with a training's outcome between attempts: ``fl.flower.secagg.stored_training``."""
 STAGE_RECORD, STEP = "fedfleet.secagg", "step"
 """A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.
 They are here because the runner reads them, and importing ``fl.flower.secagg`` loads the server side."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fl.journal import run_log
-from fl.system import state_directory
+from fl.system.files import state_directory
 
 MAX_WAITING_LINES = 1000
 

@@ -9,9 +9,9 @@ from packaging.requirements import Requirement
 
 from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.exchange import Exchange
-from fl.config._project.manifest import Manifest
-from fl.flower.apps import _unmet
+from fl.flower.apps import unmet_requirements
 from fl.flower.apps.environment import Declaration
+from fl.projects.manifest import Manifest
 from fl.protocol.operations import Ping
 from fl.protocol.requirements import REPORT_KEY, Report
 from fl.runfile import RunConfig
@@ -34,8 +34,10 @@ def check(exchange: Exchange, config: RunConfig, project: Manifest) -> None:
         sites = exchange.online()
     reports = _ask(exchange, config, sites)
     declaration = Declaration(requirements=dict(enumerate(map(Requirement, project.requirements))))
-    _unmet.require_one_site(declaration, reports, "task", then="; then fl run resume, which needs no new approval")
-    for warning in _unmet.limited(_unmet.site_warnings(declaration, reports, "task")):
+    unmet_requirements.require_one_site(
+        declaration, reports, "task", then="; then fl run resume, which needs no new approval"
+    )
+    for warning in unmet_requirements.limited(unmet_requirements.site_warnings(declaration, reports, "task")):
         exchange.warn(warning)
 
 

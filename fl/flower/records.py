@@ -25,10 +25,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from fl.arrays import F32, Arrays, Layout
 from fl.causes import site_cause
 from fl.config import load
-from fl.config._task_specs import spec_of
 from fl.config.names import printable
+from fl.config.task_specs import spec_of
 from fl.errors import ConfigError, FLError
-from fl.protocol._room import AWAITS_ROOM
+from fl.protocol.pod_room import AWAITS_ROOM
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
@@ -95,7 +95,7 @@ def encode_job(
         job: The request and its configuration.
         model: The model, if it is sent inside the message.
         payload: The secure aggregation message for this site.
-        files: Whether arrays are sent as files (``fl.flower.files``), in both directions.
+        files: Whether arrays are sent as files (``fl.flower.grid.files``), in both directions.
         rounding: How to round the update.
         split: The train/evaluation split method.
         state: The version of its state that the site must use, if the run has site state.

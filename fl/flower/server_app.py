@@ -2,7 +2,7 @@
 
 SuperLink's executor starts it. Its run config has two keys: ``journal``, the directory with the run's whole state, and
 the optional ``secagg``, the directory with the server's credentials for secure aggregation (``Credentials``). Both
-may start with ``$STATE_DIR`` (``fl.system.state_directory``).
+may start with ``$STATE_DIR`` (``fl.system.files.state_directory``).
 """
 
 from __future__ import annotations
@@ -21,28 +21,30 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fl import disclosure
-from fl.aggregation.deadlines import deadline_for
 from fl.aggregation.encoding import rounding_for
 from fl.aggregation.secure import Credentials
 from fl.aggregation.site_state import state_ref_for
-from fl.config import plugins, to_dict, uploads
-from fl.config._project import manifest
+from fl.aggregation.waiting.deadlines import deadline_for
+from fl.config import to_dict
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
-from fl.flower import capacity, project_requirements
-from fl.flower._sent_base import SentBase
-from fl.flower.grid import GridSites
+from fl.flower import project_requirements
+from fl.flower.grid import capacity
+from fl.flower.grid.grid_sites import GridSites
+from fl.flower.grid.sent_base import SentBase
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import _live, checkpoint, events, spool
+from fl.journal import checkpoint, events, live, spool
 from fl.journal.event_log import Journal, load_config
+from fl.projects import manifest, plugins, uploads
 from fl.report.scaling import scaling_warning
-from fl.runfile import RunConfig, _effects
-from fl.runfile._timeouts import Timeouts
-from fl.system import _command_line, state_directory
+from fl.runfile import RunConfig, ineffective_keys
+from fl.runfile.timeouts import Timeouts
+from fl.system.current_task import command_line
+from fl.system.files import state_directory
 from fl.system.logs import log_records
-from fl.tasks._user_code._outline import Outline, of_source
-from fl.tasks.weights import _sent_base
-from fl.workflows._kinds import engine_for
+from fl.tasks.user_code.outline import Outline, of_source
+from fl.tasks.weights import sent_base
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
+from fl.workflows.kinds import engine_for
 from fl.workflows.training import CentreEvaluation
 
 app = ServerApp()
@@ -58,8 +60,8 @@ def main(grid: Grid, context: Context) -> None:
     plugin_directory = directory / plugins.MODULES_DIRECTORY
     with (
         _log_to_centre(directory.name, context.run_id),
-        _command_line.hidden(),
-        _live.marking_full(directory),
+        command_line.hidden(),
+        live.marking_full(directory),
         Journal(directory) as journal,
         _record_failure(journal),
         _complete_if_budget_spent(),
@@ -77,7 +79,7 @@ def main(grid: Grid, context: Context) -> None:
         project = manifest.of_files(files)
         base = SentBase.of(config, directory)
         base_folder = None
-        if base and _effects.evaluates_at_centre(config):
+        if base and ineffective_keys.evaluates_at_centre(config):
             base_folder = stack.enter_context(base.unpacked(directory))
         sites = GridSites(
             grid,
@@ -119,7 +121,7 @@ def _task_files(config: RunConfig, directory: Path) -> Mapping[str, bytes]:
 
 def _warn_about_settings(config: RunConfig, outline: Outline, journal: Journal) -> None:
     """Journal the settings without effect, so that the dashboard and the report show them too."""
-    for warning in _effects.warnings(config, outline):
+    for warning in ineffective_keys.warnings(config, outline):
         if warning not in journal.state.warnings and not journal.state.ended:
             log.warning("%s", warning)
             journal.append(events.DataChecked(warnings=(warning,)))
@@ -159,10 +161,10 @@ def _import_task(name: str, directory: Path) -> None:
 
 def _centre_evaluation(config: RunConfig, directory: Path, base: Path | None = None) -> CentreEvaluation | None:
     """Return the run's centralised evaluation, if it has one. An uploaded task is never imported in this process."""
-    if not _effects.evaluates_at_centre(config):
+    if not ineffective_keys.evaluates_at_centre(config):
         return None
     if base:
-        config = dataclasses.replace(config, task=_sent_base.with_folder(config.task, base))
+        config = dataclasses.replace(config, task=sent_base.with_folder(config.task, base))
     if files := uploads.load(directory):
         from fl.workflows.confined import ConfinedEvaluator
 

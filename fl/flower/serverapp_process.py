@@ -24,13 +24,13 @@ from fl.errors import RunError
 from fl.flower.approvals import await_approvals
 from fl.flower.apps.contents import one_line
 from fl.flower.apps.uploaded import is_uploaded
-from fl.flower.direct.grid import DirectGrid
+from fl.flower.grid.direct_grid import DirectGrid
 from fl.flower.output_capture import OutputCapture
 from fl.flower.wire import moved
 from fl.flower.wire.serverapp import Run, intercept_output, run_process
 from fl.journal import upgrade
 from fl.journal.event_log import EVENTS
-from fl.system import state_directory
+from fl.system.files import state_directory
 
 RUN_FOLDERS_ENV_VAR = "FEDFLEET_RUN_FOLDERS"
 """Environment variable with the parent of the run directories, which are named by Flower's run id."""

@@ -21,11 +21,11 @@ from typing import Any
 
 import tomli_w
 
-from fl.config import plugins
-from fl.config._project import manifest as project_manifest
-from fl.config._project.section import CodeSection
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError
+from fl.projects import manifest as project_manifest
+from fl.projects import plugins
+from fl.projects.section import CodeSection
 from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify
 from fl.system.files import write_atomic

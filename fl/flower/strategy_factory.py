@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import F32, Layout
-from fl.config import plugins
 from fl.errors import ConfigError, FLError, RunError
 from fl.journal.checkpoint import BlockAggregator, StreamingAggregator
+from fl.projects import plugins
 from fl.protocol.operations import NOT_TRAINING
 from fl.runfile import RunConfig, options
 from fl.strategies import registry

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config._run_kinds import APP
+from fl.config.run_kinds import APP
 from fl.journal.event_log import Journal, load_config
 
 KEY = APP.table

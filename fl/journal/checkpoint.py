@@ -18,15 +18,15 @@ import numpy as np
 from fl.arrays import F32, ArrayFile, ArrayWriter, Layout, write_arrays
 from fl.causes import Cause
 from fl.errors import JournalError, RunError
-from fl.journal import _finite, events, spool
+from fl.journal import events, finite, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics.combining import mean_of_sites
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
 from fl.strategies.variables import initial_values, next_values
-from fl.system._hashes import MIN_BLAKE3_BYTES
-from fl.system.digests import DIGESTS, is_intact
+from fl.system.files.digests import DIGESTS, is_intact
+from fl.system.files.hashes import MIN_BLAKE3_BYTES
 from fl.tasks.weights import integer_header
 from fl.updates.variables import Variable, layout_of
 
@@ -158,7 +158,7 @@ def commit(
                 if not spool._is_finite(part):
                     last_model = model.path.relative_to(journal.directory)
                     raise RunError(
-                        f"round {number} was not committed: {_not_finite(name)}; {_finite.describe_largest(updates)}",
+                        f"round {number} was not committed: {_not_finite(name)}; {finite.describe_largest(updates)}",
                         hint="lower the learning rates, leave out a faulty site or use a robust strategy; a new run "
                         f"can start from the journal's {last_model} as run.initial_model",
                         code="not_finite",
@@ -208,7 +208,7 @@ def _check_finite(journal: Journal) -> None:
         return
     for name in (MODEL, *committed.state_digests):
         with ArrayFile(round_directory(journal.directory, number) / file_name(name)) as file:
-            if not _finite.is_finite(file):
+            if not finite.is_finite(file):
                 raise RunError(
                     f"cannot resume after round {number}: {_not_finite(name)}",
                     hint="start a new run, with lower learning rates or a robust strategy",

@@ -43,21 +43,20 @@ import numpy.typing as npt
 from fl import __version__
 from fl.arrays import ArrayFile
 from fl.config import to_dict
-from fl.config._fields import is_required
-from fl.config._run_kinds import APP, kind_of
+from fl.config.fields import is_required
+from fl.config.run_kinds import APP, kind_of
 from fl.errors import JournalError, StorageError
 from fl.journal import events, stored_paths
 from fl.journal.environment import environment
 from fl.journal.events import Event
 from fl.journal.state import Record, RunState
-from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.metrics.estimates import Evidence
 from fl.protocol.contributors import Count
-from fl.system import state_directory
-from fl.system._file_errors import reading, writing
-from fl.system._handles import Closing, open_descriptor, write_all
-from fl.system.files import Lock, storage_error, sync_directory, write_atomic
-from fl.system.hash_chain import decode_line, encode_line
+from fl.system.files import Lock, state_directory, storage_error, sync_directory, write_atomic
+from fl.system.files.file_errors import reading, writing
+from fl.system.files.hash_chain import decode_line, encode_line
+from fl.system.handles import Closing, open_descriptor, write_all
 
 EVENTS = "events.jsonl"
 _SUBMITTING = "submitting"

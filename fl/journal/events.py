@@ -14,8 +14,8 @@ from fl.causes import Cause, Reason
 from fl.config import load
 from fl.errors import JournalError
 from fl.journal import upgrade
-from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.metrics.estimates import Evidence
 from fl.protocol.contributors import Count
 
 FORMAT = 2

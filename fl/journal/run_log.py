@@ -16,9 +16,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.file_errors import writing
 from fl.system.logs import log_rotation
 
 DIRECTORY, FILE, LOCK = "logs", "serverapp.log", "lock"

@@ -18,14 +18,14 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from fl.config import plugins, uploads
 from fl.errors import BusyError
-from fl.journal import _live, events, spool
+from fl.journal import events, live, spool
 from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
 from fl.journal.state import RunState
+from fl.projects import plugins, uploads
 
 log = logging.getLogger(__name__)
 
@@ -185,7 +185,7 @@ def _open_app_file(path: Path, directory: Path) -> BinaryIO | None:
 
 
 def _open(path: Path) -> BinaryIO | None:
-    is_transient = path.name in ("lock", BROADCAST, _live.STAGE, _live.SPACE) or path.name.startswith("secagg-")
+    is_transient = path.name in ("lock", BROADCAST, live.STAGE, live.SPACE) or path.name.startswith("secagg-")
     if is_transient or path.name.endswith(".part") or path.is_symlink() or not path.is_file():
         return None
     try:

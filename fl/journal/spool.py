@@ -21,7 +21,7 @@ from fl.errors import FLError, JournalError
 from fl.journal.event_log import Journal, round_directory
 from fl.protocol.port import EVALUATION, Failure
 from fl.strategies.base import Update
-from fl.system.digests import Algorithm, is_intact
+from fl.system.files.digests import Algorithm, is_intact
 from fl.updates.half_precision import HalfArrays
 
 SMALL_VECTOR = 1 << 14

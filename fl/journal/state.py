@@ -10,11 +10,11 @@ from typing import Any
 
 from fl.causes import DECLINED, Cause
 from fl.journal import events
-from fl.journal._critical_path import CriticalPath
+from fl.journal.critical_path import CriticalPath
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
-from fl.metrics._estimates import Evidence
+from fl.metrics.estimates import Evidence
 from fl.protocol.approval import is_pending
 from fl.protocol.tags import Tag, has_tag
 
@@ -146,7 +146,7 @@ class RunState:
         measured: The result of a query run, or the ``[data]`` statistics computed before the first round.
         sums: The journaled sums of each workflow, in order.
         waits: The latest refusal of each site that was outside its training window. It applies until its ``until_s``,
-            or until the site replies. For a missing approval, see ``fl.aggregation.approvals``.
+            or until the site replies. For a missing approval, see ``fl.aggregation.waiting.approvals``.
         warnings: Warnings about the run as a whole.
         data_warnings: Warnings about each site's data.
         fingerprints: The fingerprints of each site's data, oldest first; see ``fl.tasks.data.fingerprints``.

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.journal import upgrade
-from fl.system import state_directory
+from fl.system.files import state_directory
 
 _OPTION_TABLES = ("task", "strategy")
 """The tables whose keys the task or strategy defines, so that any string in them may be a path."""

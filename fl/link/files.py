@@ -21,12 +21,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from fl.errors import RefusedError
-from fl.system._file_errors import writing
-from fl.system._handles import WRITEBACK_BYTES as WRITEBACK_BYTES
-from fl.system._handles import start_writeback
-from fl.system._hashes import algorithm_of
-from fl.system.digests import DIGESTS
 from fl.system.files import sync_directory
+from fl.system.files.digests import DIGESTS
+from fl.system.files.file_errors import writing
+from fl.system.files.hashes import algorithm_of
+from fl.system.handles import WRITEBACK_BYTES as WRITEBACK_BYTES
+from fl.system.handles import start_writeback
 
 PIECE_BYTES = 1 << 20
 """Maximum chunk size of a transfer."""

@@ -161,7 +161,7 @@ class SiteReport:
     approval_ends_s: float = dataclasses.field(default=0.0, kw_only=True)
     """When the approval of a study in use expires, on the site's clock, if that is soon; otherwise 0."""
     lacks_room: bool = dataclasses.field(default=False, kw_only=True)
-    """Whether the site has postponed a task, whose pod still waits; see ``fl.protocol._room``."""
+    """Whether the site has postponed a task, whose pod still waits; see ``fl.protocol.pod_room``."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 _HEAD = struct.Struct(">HQ")
 _Data = TypeVar("_Data", bound=bytes | memoryview)

@@ -22,13 +22,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
 
 from fl.config import check_site_name
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.errors import ConfigError, InputError
 from fl.link.address import ADDRESS as ADDRESS
 from fl.link.address import check_address as check_address
 from fl.link.identity import Subject, certificate_fingerprint, certificate_subject, spki
 from fl.link.link_pb2 import JoinToken as Message
-from fl.system._formatting import format_utc
+from fl.system.formatting import format_utc
 
 PREFIX = "fl1."
 CHECK_BYTES = 4

@@ -40,11 +40,11 @@ class SiteResult(Protocol):
     """One site's evaluation."""
 
     @property
-    def num_examples(self) -> int: ...  # noqa: D102
+    def num_examples(self) -> int: ...
     @property
-    def metrics(self) -> Metrics: ...  # noqa: D102
+    def metrics(self) -> Metrics: ...
     @property
-    def sums(self) -> pooled.Sums: ...  # noqa: D102
+    def sums(self) -> pooled.Sums: ...
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,10 +26,10 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import unknown
-from fl.config._keys import closest
-from fl.config._task_specs import ANALYSES, spec_of
+from fl.config.key_matching import closest
+from fl.config.task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
-from fl.metrics import APPROXIMATE_AUROC, _examples, diagnostic, merged_bins, score_bins
+from fl.metrics import APPROXIMATE_AUROC, diagnostic, example_parts, merged_bins, score_bins
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
 from fl.metrics.score_bins import BINS
 from fl.system.text import counted
@@ -254,7 +254,7 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
     num_classes = scores_NC.shape[1]
     cells: dict[str, I64] = {"finite": np.asarray(is_finite, np.int64), "actual": targets_N}
-    if examples := _examples.current():
+    if examples := example_parts.current():
         cells["predicted"] = scores_NC.argmax(1)
         examples.cells.append(cells)
         if examples.wants_scores:
@@ -336,7 +336,7 @@ def regression_sums(outputs_N: F64, targets_N: F64) -> dict[str, float]:
     is_good = np.isfinite(outputs_N)
     bad = {BAD: int((~is_good).sum())} if not is_good.all() else {}
     outputs_N, targets_N = outputs_N[is_good], targets_N[is_good]
-    if examples := _examples.for_values():
+    if examples := example_parts.for_values():
         examples.regression.append((outputs_N, targets_N))
     return {
         **bad,

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from fl.arrays import F64, I64
-from fl.metrics import _examples, combining, pooled, requested_name, score_bins
+from fl.metrics import combining, example_parts, pooled, requested_name, score_bins
 from fl.metrics.combining import Combined, SiteResult
 from fl.metrics.score_bins import Edges
 
@@ -61,6 +61,6 @@ def own_values(names: Iterable[str], sums: pooled.Sums, scores_NC: F64, targets_
     """Return the ranking metrics among ``names`` of examples whose scores are at hand, and which have these sums."""
     names = among(names)
     if names and pooled.has_coarse_bins(sums):
-        with _examples.paused(), score_bins.using_own():
+        with example_parts.paused(), score_bins.using_own():
             sums = pooled.classification_sums(names, scores_NC, targets_N)
     return pooled.values(names, sums)

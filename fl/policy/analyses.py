@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Annotated, Literal
 
 from fl.config import unknown
-from fl.config._bounds import Positive, PositiveInt, Range, field_ranges
-from fl.config._task_specs import ANALYSIS_KINDS
-from fl.config._task_specs import CUSTOM as CUSTOM
+from fl.config.bounds import Positive, PositiveInt, Range, field_ranges
+from fl.config.task_specs import ANALYSIS_KINDS
+from fl.config.task_specs import CUSTOM as CUSTOM
 from fl.errors import ConfigError
 from fl.system.text import counted
 

@@ -12,15 +12,15 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fl.analyses import Analysis, _cells, _coverage, _incomplete
-from fl.analyses._errors import _naming
-from fl.analyses._omission import Omission
-from fl.analyses._study import Study
+from fl.analyses import Analysis, controlled_cells, coverage, incomplete
+from fl.analyses.errors import _naming
+from fl.analyses.omissions import Omission
 from fl.analyses.query import _ROWS, AnalysisQuery
-from fl.data import _people, data_warnings
+from fl.analyses.study import Study
+from fl.data import data_warnings, people_counts
 from fl.errors import TaskError
-from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM
+from fl.policy.request import DecodedRequest, is_fit_request
 from fl.secagg.errors import PolicyError
 from fl.tasks import registry
 
@@ -166,7 +166,7 @@ def _check_parts(job: DecodedRequest) -> set[str]:
 
 
 def _check_omission(job: DecodedRequest, withheld: set[str]) -> None:
-    """Refuse a study's sum unless it leaves out the withheld columns; see ``fl.analyses._omission``."""
+    """Refuse a study's sum unless it leaves out the withheld columns; see ``fl.analyses.omissions``."""
     if not withheld:
         return
     omission = job.query._omitted() if isinstance(job.query, AnalysisQuery) else Omission()
@@ -185,7 +185,7 @@ def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     rows = task.read(job.site)
     yield from (f"{cell.what} is rarer" for cell in task._cells() if 0 < cell.people(rows) < min_cell)
     merges_cells = type(task)._shares is not Analysis._shares
-    if merges_cells and _cells.ALL.people(rows) < len(rows):
+    if merges_cells and controlled_cells.ALL.people(rows) < len(rows):
         yield "a period or leaf can have fewer people"
 
 
@@ -223,9 +223,9 @@ def _warn_of_coverage(job: DecodedRequest) -> None:
         return
     for name, part in query._covered(task).items():
         rows = _ROWS.read(query.fit, part, job.site)
-        _coverage.warn_of_columns(part, rows)
+        coverage.warn_of_columns(part, rows)
         if not task._is_subgroup(name):
-            _coverage.warn_of_rows(part, rows)
+            coverage.warn_of_rows(part, rows)
 
 
 def check_private_query(job: DecodedRequest) -> None:
@@ -254,15 +254,18 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     for name, values_N in rows.values.items():
         values, cells_N = np.unique(values_N, return_inverse=True)
         if name not in listed and np.count_nonzero(~np.isnan(values)) > 2:
-            numbers = [*_cells.recoded(source.value_map, name), *_cells.recoded(job.site.task.value_map, name)]
+            numbers = [
+                *controlled_cells.recoded(source.value_map, name),
+                *controlled_cells.recoded(job.site.task.value_map, name),
+            ]
             if not numbers:
                 continue
             cells_N = np.where(np.isin(values_N, numbers), cells_N, len(values))  # other numbers are one cell
-        if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):
+        if any(0 < people < min_cell for people in people_counts.count(cells_N, people_N)):
             yield name
     rows = dataclasses.replace(rows, _persons=people_N)
     for cell in task._derived_cells():
         if 0 < cell.people(rows) < min_cell:
             yield cell.what.removeprefix("a group of ")
     gaps = task._gaps()
-    yield from _incomplete.exposed_columns(gaps, _incomplete.answer(gaps, rows), min_cell)
+    yield from incomplete.exposed_columns(gaps, incomplete.answer(gaps, rows), min_cell)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from fl.config._bounds import NonNegativeInt, PositiveInt, check_bounds
+from fl.config.bounds import NonNegativeInt, PositiveInt, check_bounds
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
 from fl.secagg.errors import PolicyError

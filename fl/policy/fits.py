@@ -15,10 +15,10 @@ from fl.analyses.glm import GLM
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import I64
 from fl.config import to_dict
-from fl.config._task_specs import stored_name
+from fl.config.task_specs import stored_name
 from fl.policy import analysis_checks
-from fl.policy._request import DecodedRequest
 from fl.policy.data import digest_of
+from fl.policy.request import DecodedRequest
 from fl.secagg.driver import lock_ledger
 from fl.secagg.errors import PolicyError
 from fl.secagg.ledger import FitEntry

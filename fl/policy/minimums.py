@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from fl.policy._request import DecodedRequest
+from fl.policy.request import DecodedRequest
 from fl.secagg.errors import PolicyError
-from fl.tasks._user_code import seeds
 from fl.tasks.data.units import Part, _protected_people, count_people
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.user_code import seeds
 
 
 def examples_per_epoch(training: TrainingConfig, num_examples: int, effort: float = 1.0) -> int:

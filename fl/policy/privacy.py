@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 from fl.config import unknown
-from fl.config._bounds import Positive, Range, check_bounds
+from fl.config.bounds import Positive, Range, check_bounds
 from fl.errors import ConfigError, RefusedError
 from fl.privacy.cost import Cost, epsilon_of
 from fl.privacy.ledger import Ledger, unit_cost_factor

@@ -13,16 +13,16 @@ from collections.abc import Mapping
 from fl.analyses import Analysis
 from fl.data.holdout import BY_KEYS, holdout_of, parse_split
 from fl.errors import ConfigError, TaskError
-from fl.policy import _selections, analysis_checks, minimums
-from fl.policy._request import Counts, DecodedRequest
+from fl.policy import analysis_checks, minimums, row_selections
 from fl.policy.data import check_access
+from fl.policy.request import Counts, DecodedRequest
 from fl.protocol import operations
 from fl.protocol.operations import Operation
 from fl.queries import Moments
 from fl.secagg.errors import PolicyError
-from fl.tasks.builtin._filter import built_in_option
+from fl.tasks.builtin.row_filter import built_in_option
 from fl.tasks.data.units import Part, count_people
-from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.registry.unloaded import UnloadedTask
 from fl.tasks.weights import provenance
 
 NO_KEYS = "this site has no keys for secure aggregation"
@@ -256,15 +256,15 @@ def _check_selections(job: DecodedRequest) -> None:
     site, reads_rows = job.site, not isinstance(job.operation, operations.Initialise | operations.FetchBase)
     if job.private and built_in_option(job.task, "filter"):
         raise ConfigError("task.filter does not support differential privacy", public=True)
-    if not reads_rows or site.access.approved_selections or _selections.allows_any(job.policy):
+    if not reads_rows or site.access.approved_selections or row_selections.allows_any(job.policy):
         return
     if isinstance(job.task, UnloadedTask):  # its options are checked once it is loaded
-        found = tuple(_selections.of_split(site.split, uses_all_rows=True))
+        found = tuple(row_selections.of_split(site.split, uses_all_rows=True))
     else:
-        found = _selections.of_task(job.task, site.split)
-    if found := _selections.undeclared(found, job.policy, site.access, site.task, is_private=bool(job.private)):
+        found = row_selections.of_task(job.task, site.split)
+    if found := row_selections.undeclared(found, job.policy, site.access, site.task, is_private=bool(job.private)):
         raise PolicyError(
-            _selections.explain(found),
+            row_selections.explain(found),
             hint="the owner can declare it in the dataset's allow table (a holdout in data.holdouts), "
             "or enable approvals and approve the study",
         )

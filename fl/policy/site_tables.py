@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from fl.config import names, time_windows
-from fl.config._bounds import NonNegative, Range, check_bounds
+from fl.config.bounds import NonNegative, Range, check_bounds
 from fl.errors import ConfigError
 from fl.link.serving_report import MAX_MODELS
 from fl.serving.release import DEFAULT_PROJECT

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl.config._task_specs import ANALYSIS_KINDS
+from fl.config.task_specs import ANALYSIS_KINDS
 from fl.errors import ConfigError
 
 FORMAT = 3

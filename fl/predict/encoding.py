@@ -35,12 +35,12 @@ from fl.errors import InputError, TaskError
 from fl.predict.manifest import Input, _fits
 from fl.predict.runtime import Arrays
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema, Settings
-from fl.system._error_details import (
+from fl.system.error_details import (
     BadCell,
     UnreadableImage,
     detail_of,
 )
-from fl.system.extras import require
+from fl.system.installation.extras import require
 from fl.system.text import counted
 
 MAX_REQUEST_PIXELS = 25_000_000

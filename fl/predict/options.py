@@ -8,7 +8,7 @@ from typing import Literal
 
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
-from fl.system.encodings import check_encoding
+from fl.system.files.encodings import check_encoding
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,7 @@ from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest, _fits
 from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays, Session
 from fl.predict.schema import TOKEN_INPUTS, Schema
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 
 MAX_MODEL_BYTES = 2**31 - 1
 """The limit of a protobuf message."""

@@ -10,12 +10,12 @@ import numpy.typing as npt
 
 from fl.errors import FLError, InputError
 from fl.predict.onnx_file import EXPORT_HINT
-from fl.system._error_details import (
+from fl.system.error_details import (
     OnnxRuntimeFailure,
     with_detail,
 )
-from fl.system._formatting import one_line
-from fl.system.extras import require
+from fl.system.formatting import one_line
+from fl.system.installation.extras import require
 
 Arrays = dict[str, npt.NDArray[Any]]
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 from fl.config import load
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.data.images.pixels import Window
 from fl.data.tables import Reader
 from fl.errors import ConfigError

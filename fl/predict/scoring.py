@@ -19,7 +19,7 @@ from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays
 from fl.predict.schema import Schema
 from fl.predict.sources import Rows, Sources
-from fl.system.extras import require
+from fl.system.installation.extras import require
 
 Progress = Callable[[int, float], None]
 

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import FLError, InputError
-from fl.system._error_details import OnnxRuntimeFailure, detail_of, with_detail
+from fl.system.error_details import OnnxRuntimeFailure, detail_of, with_detail
 
 KEY = "fedfleet.selftest"
 """The self-test's key in the ONNX file's ``metadata_props``."""

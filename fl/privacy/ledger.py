@@ -10,8 +10,8 @@ Files in the site's state directory::
                                recovery from a rollback
     privacy.head               number and checksum of the last line, to detect truncation
     privacy.NAME.jsonl, .head  the same for the budget of the population NAME
-    .privacy*.checkpoint       a long ledger's totals, so that a task need not replay it; see ``_checkpoints``
-    privacy*.base              only in a task pod: the totals of the lines that stay at the site; see ``_excerpts``
+    .privacy*.checkpoint       a long ledger's totals, so that a task need not replay it; see ``checkpoints``
+    privacy*.base              only in a task pod: the totals of the lines that stay at the site; see ``excerpts``
     privacy.lock               held briefly while a ledger is read or written
     privacy-answers/           the last unmasked answer of each recent run, unless the ledger has an ``AnswerCache``
 
@@ -37,12 +37,12 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from fl.errors import ConfigError, RefusedError
-from fl.privacy import _checkpoints
+from fl.privacy import checkpoints
 from fl.privacy.cost import epsilon_of
-from fl.system._file_errors import writing
-from fl.system._handles import write_all
 from fl.system.files import sync_directory, write_atomic
-from fl.system.hash_chain import decode_line, encode_line
+from fl.system.files.file_errors import writing
+from fl.system.files.hash_chain import decode_line, encode_line
+from fl.system.handles import write_all
 
 FILE, HEAD, LOCK, ANSWERS = "privacy.jsonl", "privacy.head", "privacy.lock", "privacy-answers"
 
@@ -230,8 +230,8 @@ def answer_path(ledger: Path, run: str) -> Path:
 class AnswerCache(Protocol):
     """Durable storage for the last answer of each run. The ledger verifies what it reads."""
 
-    def read(self, run: str) -> bytes | None: ...  # noqa: D102
-    def write(self, run: str, content: bytes) -> None: ...  # noqa: D102
+    def read(self, run: str) -> bytes | None: ...
+    def write(self, run: str, content: bytes) -> None: ...
 
 
 class Ledger:
@@ -415,10 +415,10 @@ class Ledger:
 
     def _read(self) -> LedgerState:
         """Return the state, without a replay if the ledger has not changed since its checkpoint."""
-        version = _checkpoints.fingerprint(self.path)
+        version = checkpoints.fingerprint(self.path)
         if self._parsed and self._parsed[0] == version:  # a request reads the ledger several times
             return self._parsed[1]
-        if saved := _checkpoints.load(self.path, version):
+        if saved := checkpoints.load(self.path, version):
             state = self._decode(saved)
             self._parsed = version, state
         else:
@@ -428,8 +428,8 @@ class Ledger:
 
     def _cache(self, version: bytes, state: LedgerState) -> None:
         self._parsed = version, state
-        if state.whole_bytes > _checkpoints.TAIL_BYTES:
-            _checkpoints.save(self.path, version, self._encode(state))
+        if state.whole_bytes > checkpoints.TAIL_BYTES:
+            checkpoints.save(self.path, version, self._encode(state))
 
     def _verify(self) -> LedgerState:
         """Replay the ledger, and discard a checkpoint that disagrees with it."""
@@ -437,11 +437,11 @@ class Ledger:
         try:
             state = self._replay()
         except RefusedError:
-            _checkpoints.discard(self.path)
+            checkpoints.discard(self.path)
             raise
-        saved = _checkpoints.load(self.path, _checkpoints.fingerprint(self.path))
+        saved = checkpoints.load(self.path, checkpoints.fingerprint(self.path))
         if saved and saved != self._encode(state):
-            _checkpoints.discard(self.path)
+            checkpoints.discard(self.path)
         return state
 
     def _replay(self) -> LedgerState:
@@ -573,7 +573,7 @@ class Ledger:
                 sync_directory(self.path.parent)
         self._apply(state, line)
         write_atomic(self._head, f"{state.lines} {state.check}", mode=0o600)
-        self._cache(_checkpoints.fingerprint(self.path), state)
+        self._cache(checkpoints.fingerprint(self.path), state)
 
     def _store_answer(self, state: LedgerState, charge: Charge, answer: bytes) -> None:
         """Store an answer before it is charged. It is ignored unless the charge follows."""

@@ -7,10 +7,10 @@ import math
 from typing import Annotated, Literal
 
 from fl.config import check_range
-from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
+from fl.config.bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.metrics import CLIPPED_LOSS, loss_name
-from fl.privacy import _overlap
+from fl.privacy import overlap
 from fl.privacy.terms import Mode, Terms, Unit
 
 
@@ -105,13 +105,13 @@ class PrivacySection:
             max_dropouts=self.max_dropouts,
             protects=self.protects,
             turns=turns,
-            squared_norm=_overlap.IN_A_ROUND if self.sets_may_overlap else None,
+            squared_norm=overlap.IN_A_ROUND if self.sets_may_overlap else None,
         )
 
     def query_terms(self, answers: int, *, reads_both_sets: bool = False) -> Terms:
         """Return the terms of a query run with this many answers."""
         epsilon = float(self.question_epsilon or min(1.0, self.epsilon))
-        squared_norm = _overlap.IN_STATISTICS if self.sets_may_overlap and reads_both_sets else None
+        squared_norm = overlap.IN_STATISTICS if self.sets_may_overlap and reads_both_sets else None
         return dataclasses.replace(
             self.terms(1), epsilon=epsilon, answers=answers, limits={}, squared_norm=squared_norm
         )

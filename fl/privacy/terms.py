@@ -9,7 +9,7 @@ import json
 from typing import Annotated, Any, Literal
 
 from fl.config import check_range, to_dict
-from fl.config._bounds import NonNegativeInt, Range, check_bounds
+from fl.config.bounds import NonNegativeInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.metrics.risk_scores import MAX_BINS, divisors
 from fl.privacy.cost import Cost, epsilon_of

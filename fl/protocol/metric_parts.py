@@ -13,7 +13,7 @@ from fl.metrics import pooled, requested_name
 from fl.metrics.diagnostic import CURVE, MATRIX
 from fl.protocol import contributors
 from fl.protocol.contributors import Key, Part, Verdict
-from fl.secagg import _flags
+from fl.secagg import clipping_flags
 from fl.secagg.sidevector import COUNT, EVALUATION, RATIO, SUM, WITHHELD, SideSum
 
 ROWS = "evaluation rows"
@@ -105,7 +105,7 @@ def of_side(names: tuple[str, ...]) -> list[Part[str]]:
             keys[f"{name.removeprefix(RATIO + EVALUATION)}/below"] = [name]
         elif name.startswith(RATIO):
             keys[f"{TRAINING}{name.removeprefix(RATIO)}/below"] = [name]
-        elif not name.startswith((_TALLY, _flags.PREFIX)):
+        elif not name.startswith((_TALLY, clipping_flags.PREFIX)):
             keys[name.removeprefix(COUNT).removeprefix(SUM + EVALUATION)] = [name]
     return of_sums(keys)
 

@@ -15,7 +15,7 @@ from fl.config import load, to_dict
 from fl.errors import ConfigError
 from fl.protocol import contributors, requirements
 from fl.protocol.port import Phase, Request
-from fl.secagg._flags import MAX_CLIP
+from fl.secagg.clipping_flags import MAX_CLIP
 
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
@@ -111,7 +111,7 @@ class Initialise(Operation):
 
     phase: ClassVar[Phase] = "initialise"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         options = {BASE: not self.send_frozen, _BUFFERS: self.list_buffers, _PROTECTS: self.protects}
         return {key: value for key, value in options.items() if value}
 
@@ -124,7 +124,7 @@ class FetchBase(Operation):
 
     phase: ClassVar[Phase] = "initialise"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return {FROZEN: self.entry}
 
 
@@ -144,7 +144,7 @@ class InitialStep(Operation):
     phase: ClassVar[Phase] = "initialise"
     key: ClassVar[str]
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return {self.key: to_dict(self)}
 
     def as_step(self, step: type[_Step], **fields: Any) -> _Step:
@@ -216,7 +216,7 @@ class CountClasses(Operation):
 
     phase: ClassVar[Phase] = "initialise"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         flags = {COUNT: True, _ONLY_WEIGHT: self.only_weight, _ONLY_NUMBER: self.only_number}
         return {key: 1.0 for key, is_set in flags.items() if is_set}
 
@@ -249,10 +249,10 @@ class Train(Operation):
     phase: ClassVar[Phase] = "train"
 
     @property
-    def uses_split(self) -> bool:  # noqa: D102
+    def uses_split(self) -> bool:
         return True
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         fields = {WORK: self.work, EFFORT: self.effort, EVALUATE: float(self.evaluate), CLASSES: self.classes}
         fields |= {VARIABLES: self.variables, METHOD: self.method}
         return {**self.overrides, **{key: value for key, value in fields.items() if value}}
@@ -268,10 +268,10 @@ class Evaluate(Operation):
     phase: ClassVar[Phase] = "evaluate"
 
     @property
-    def uses_split(self) -> bool:  # noqa: D102
+    def uses_split(self) -> bool:
         return True
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return _with_edges({}, self.score_edges)
 
 
@@ -284,7 +284,7 @@ class Personalise(Operation):
 
     phase: ClassVar[Phase] = "measure"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return {PERSONALISE: list(self.class_weights)}
 
 
@@ -337,10 +337,10 @@ class EvaluatePersonalised(Operation):
     phase: ClassVar[Phase] = "measure"
 
     @property
-    def uses_split(self) -> bool:  # noqa: D102
+    def uses_split(self) -> bool:
         return True
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return _with_edges({PERSONALISED: True}, self.score_edges)
 
 
@@ -361,7 +361,7 @@ class Ping(Operation):
 
     phase: ClassVar[Phase] = "measure"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         flags = {KNOWN: True, MAX_CLIP: self.with_max_clip, requirements.REPORT_KEY: self.with_requirements}
         flags[_INTERVALS] = self.with_intervals
         return {key: True for key, is_set in flags.items() if is_set}
@@ -376,7 +376,7 @@ class CheckData(Operation):
 
     phase: ClassVar[Phase] = "measure"
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return {NUMBERS: True} if self.with_counts else {}
 
 
@@ -390,10 +390,10 @@ class RunQuery(Operation):
     phase: ClassVar[Phase] = "measure"
 
     @property
-    def uses_split(self) -> bool:  # noqa: D102
+    def uses_split(self) -> bool:
         return "model" in self.query or self.query.get("kind") == ANALYSIS
 
-    def options(self) -> dict[str, Any]:  # noqa: D102
+    def options(self) -> dict[str, Any]:
         return {QUESTION: self.query}
 
 

@@ -1,7 +1,7 @@
 """The interface between the round engine and its transport: ``Sites``, with ``Request`` and ``Reply``.
 
-It is implemented over Flower's Grid (``fl.flower.grid``), by in-process sites (``simulations``), and by faulty sites in
-tests. An implementation may deliver replies in any order, late, or never.
+It is implemented over Flower's Grid (``fl.flower.grid.grid_sites``), by in-process sites (``simulations``), and by
+faulty sites in tests. An implementation may deliver replies in any order, late, or never.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from fl.config import load, to_dict
-from fl.config._bounds import NonNegative, Positive, check_bounds
-from fl.config._run_kinds import is_masked
+from fl.config.bounds import NonNegative, Positive, check_bounds
+from fl.config.run_kinds import is_masked
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit

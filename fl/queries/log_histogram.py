@@ -13,7 +13,7 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import check_range
-from fl.config._bounds import Finite, Range, check_bounds
+from fl.config.bounds import Finite, Range, check_bounds
 
 PER_OCTAVE = 24
 GROWTH = 2 ** (1 / PER_OCTAVE)

@@ -18,7 +18,7 @@ import numpy as np
 
 from fl.arrays import F32, F64, I64, Arrays, vector_of
 from fl.config import check_range, load, unknown
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.errors import ConfigError, TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import MAX_NORM
@@ -105,8 +105,8 @@ class NoisedEvaluation(Noised):
         self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None, protects: str, seed: int
     ) -> tuple[F64, int, int]:
         """See ``Noised``."""
-        from fl.tasks.per_example._metrics import sum_metrics, sum_scores
-        from fl.tasks.per_example._records import Records
+        from fl.tasks.per_example.metrics import sum_metrics, sum_scores
+        from fl.tasks.per_example.records import Records
 
         if model is None or vector_digest(vector_of(model)).hex() != self.model:
             raise TaskError("the received model does not match the digest in the query", public=True)

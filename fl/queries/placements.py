@@ -10,13 +10,13 @@ import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import TaskError
-from fl.metrics import _examples, _influence, pooled, score_bins
+from fl.metrics import example_parts, pooled, score_bins, unit_influence
 from fl.protocol.contributors import Part
 from fl.protocol.operations import _PLACEMENTS
 from fl.queries import suppression
-from fl.queries._intervals import Reader, Writer, check_totals
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model
+from fl.queries.intervals import Reader, Writer, check_totals
 from fl.queries.limbs import FLOAT_SUM
 from fl.tasks.base import Site, Task
 from fl.tasks.data.survey import Survey
@@ -61,7 +61,7 @@ class MeanPlacements(Query):
         """See ``Query``."""
         with (
             score_bins.using(self.score_edges),
-            _examples.collecting(wants_values=False) as examples,
+            example_parts.collecting(wants_values=False) as examples,
             suppression.counting_people(task, site) as people,
         ):
             result = evaluate_model(task, site, training, model, digest=self.model, asked=ASKED)
@@ -72,7 +72,7 @@ class MeanPlacements(Query):
         writer.number(self.of_site(examples, sent))
         return writer.answer()
 
-    def of_site(self, examples: _examples.Examples, sent: pooled.Sums) -> float:
+    def of_site(self, examples: example_parts.Examples, sent: pooled.Sums) -> float:
         """Return the part of a site that has evaluated these examples, and has sent these sums of them."""
         curves = pooled.histograms(sent)
         if not curves:
@@ -82,7 +82,7 @@ class MeanPlacements(Query):
         if sum(len(batch["actual"]) for batch in batches) != num_scores:
             raise TaskError("the evaluation does not give each example's score", public=True)
         cells = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
-        return _influence.mean_placements(cells, self.totals)
+        return unit_influence.mean_placements(cells, self.totals)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
         """See ``Query``."""
@@ -91,5 +91,5 @@ class MeanPlacements(Query):
 
     def auroc(self, placements: float) -> float:
         """Return the corrected AUROC, given the sum of all sites' parts."""
-        areas = [side.area for side in _influence.sides_of_auroc(self.totals)]
+        areas = [side.area for side in unit_influence.sides_of_auroc(self.totals)]
         return min(1.0, max(0.0, placements - float(np.mean(areas))))

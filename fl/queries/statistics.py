@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import F64, I64, Arrays
-from fl.data import _people, data_warnings
+from fl.data import data_warnings, people_counts
 from fl.errors import ConfigError, TaskError
 from fl.protocol.contributors import Part
 from fl.queries import moments, suppression
@@ -26,7 +26,7 @@ from fl.queries.limbs import COUNT_DIGITS, FLOAT_SQUARES, FLOAT_SUM, digit_array
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
 from fl.secagg.ledger import DATA
 from fl.tasks.base import Site, Task
-from fl.tasks.data import _survey_scope
+from fl.tasks.data import survey_scope
 from fl.tasks.data.survey import Column, Survey
 from fl.tasks.interface.training import TrainingConfig
 
@@ -189,7 +189,7 @@ class Moments(Statistics):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with _survey_scope.restricted(training_only=bool(self.training_only)):
+        with survey_scope.restricted(training_only=bool(self.training_only)):
             return super().answer(task, site, training, model)
 
     def read_without(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Any]:
@@ -342,7 +342,7 @@ def _histograms(survey: Survey, name: str, grids: tuple[Grid, ...], min_cell: in
     known_N = _known(survey, name)
     if survey.groups is None or min_cell <= 1:
         return [suppression.merge_buckets(grid.counts(known_N), min_cell) for grid in grids]
-    shares_N = _people.shares(np.asarray(survey.groups)[~np.isnan(survey.values[name])])
+    shares_N = people_counts.shares(np.asarray(survey.groups)[~np.isnan(survey.values[name])])
     return [
         suppression.merge_buckets(grid.counts(known_N), min_cell, shares_B=grid.counts(known_N, weights_N=shares_N))
         for grid in grids

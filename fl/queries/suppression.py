@@ -22,8 +22,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.data import _people, data_warnings
-from fl.metrics import _examples, pooled, requested_name, score_bins
+from fl.data import data_warnings, people_counts
+from fl.metrics import example_parts, pooled, requested_name, score_bins
 from fl.protocol.tags import Tag, with_tag
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
@@ -88,7 +88,7 @@ def merge_buckets(counts_B: I64, min_cell: int, *, shares_B: I64 | None = None) 
     """Merge neighbouring small buckets of a histogram until each is empty or has ``min_cell`` values.
 
     A merged count goes to the bucket of its median value. The total must be 0 or at least ``min_cell``.
-    With each bucket's shares of people (``fl.data._people``), the minimum counts people.
+    With each bucket's shares of people (``fl.data.people_counts``), the minimum counts people.
 
     Example:
         >>> merge_buckets(np.array([1, 0, 2, 3, 9, 1]), 5).tolist()
@@ -103,7 +103,7 @@ def merge_buckets(counts_B: I64, min_cell: int, *, shares_B: I64 | None = None) 
 
 def _merged_buckets(counts_B: I64, min_cell: int, shares_B: I64 | None) -> I64:
     """Return the bucket to which ``merge_buckets`` moves each bucket's values."""
-    sizes_B, min_cell = (counts_B, min_cell) if shares_B is None else (shares_B, min_cell * _people.PERSON)
+    sizes_B, min_cell = (counts_B, min_cell) if shares_B is None else (shares_B, min_cell * people_counts.PERSON)
     runs: list[list[int]] = []
     size = min_cell
     for bucket in np.flatnonzero(counts_B).tolist():
@@ -145,7 +145,7 @@ def counting_people(task: Task, site: Site | None) -> Iterator[People]:
     if not (site and site.access.id_column):
         yield found
         return
-    with _examples.collecting(wants_values=False) as examples:
+    with example_parts.collecting(wants_values=False) as examples:
         yield found
     batches = examples.cells
     people_N = _protected_people(task, site, "evaluation") if batches else None
@@ -156,17 +156,19 @@ def counting_people(task: Task, site: Site | None) -> Iterator[People]:
     cells = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
     actual_N, predicted_N = cells.pop("actual"), cells.pop("predicted")
     people_N, is_hit_N = people_N[cells.pop("finite") == 1], actual_N == predicted_N
-    found.classes = _people.count(actual_N, people_N).tolist()
+    found.classes = people_counts.count(actual_N, people_N).tolist()
     found.errors = [
-        *_people.count(2 * actual_N + is_hit_N, people_N),
-        *_people.count(predicted_N[~is_hit_N], people_N[~is_hit_N]),
+        *people_counts.count(2 * actual_N + is_hit_N, people_N),
+        *people_counts.count(predicted_N[~is_hit_N], people_N[~is_hit_N]),
     ]
     pairs_N = np.unique(predicted_N * len(found.classes) + actual_N, return_inverse=True)[1]
-    found.matrix = _people.count(pairs_N, people_N).tolist()
+    found.matrix = people_counts.count(pairs_N, people_N).tolist()
     for label in filter(str.isdecimal, cells):
         bins_N = cells[label]
         for key, chosen in (("of", actual_N == int(label)), ("not", actual_N != int(label))):
-            found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), score_bins.BINS)
+            found.shares[key + label] = np.bincount(
+                bins_N[chosen], people_counts.shares(people_N[chosen]), score_bins.BINS
+            )
 
 
 def suppress_sums(
@@ -276,7 +278,7 @@ def _warn(min_cell: int, effect: str) -> None:
 def _categories(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
     """Move the rows of small cells, missing values among them, into the largest cell; or all to missing."""
     cells_N = np.nan_to_num(values_N + 1).astype(np.int64)  # cell 0 holds the missing values
-    sizes = _people.count(cells_N, groups_N, int(cells_N.max(initial=0)) + 1)
+    sizes = people_counts.count(cells_N, groups_N, int(cells_N.max(initial=0)) + 1)
     largest = int(sizes.argmax()) if sizes.max() >= min_cell else 0
     cells_N = np.where(sizes[cells_N] < min_cell, largest, cells_N)
     return np.where(cells_N == 0, np.nan, cells_N - 1)
@@ -296,7 +298,7 @@ def _numbers(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
         values_N[is_missing_N] = np.quantile(values_N[~is_missing_N], 0.5, method="lower")
     rows = np.flatnonzero(~np.isnan(values_N))
     distinct, cells = np.unique(values_N[rows], return_inverse=True)
-    is_common = _people.count(cells, groups_N[rows], len(distinct)) >= min_cell
+    is_common = people_counts.count(cells, groups_N[rows], len(distinct)) >= min_cell
     is_rare_N = np.zeros(len(values_N), np.bool_)
     is_rare_N[rows] = ~is_common[cells]
     if is_common.any() and is_small(is_rare_N):
@@ -332,7 +334,7 @@ def _score_histograms(scores: Mapping[str, float], min_cell: int, shares: Mappin
     for name, count in scores.items():
         prefix, _, bucket = name.partition(".")
         histograms.setdefault(prefix, np.zeros(score_bins.BINS, np.int64))[int(bucket)] = count
-    sizes = [*(it.sum() for it in histograms.values()), *(it.sum() // _people.PERSON for it in shares.values())]
+    sizes = [*(it.sum() for it in histograms.values()), *(it.sum() // people_counts.PERSON for it in shares.values())]
     if any(0 < size < min_cell for size in sizes):
         return {}
     merged = {

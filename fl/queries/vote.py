@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import I64, Arrays
-from fl.config._task_specs import TASKS
+from fl.config.task_specs import TASKS
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF

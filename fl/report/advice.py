@@ -13,7 +13,7 @@ from fl.report.condition import remedy
 from fl.report.facts import Facts
 from fl.report.formatting import names, plural, progress, size, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, RunSummary, SiteMessage, undefined_hint
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 
 ADVICE = {
     "app_invalid": "install the same versions of fedfleet and the app at the site as at the centre",
@@ -114,7 +114,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         yield Concern(level="warning", what="Warning about the run", why=warning)
     for group in summary.data_warnings[:MAX_MESSAGES]:
         step = "To see the values in its data, run at the site: fl data inspect"
-        if group.message in _assigned_gpu.WARNINGS:
+        if group.message in assigned_gpu.WARNINGS:
             step = "To test its GPU, run at the site: fl site conformance; for a simulation: fl site selftest"
         elif has_tag(group.message, Tag.STATE_RESET):
             step = "For the model of an undisturbed run, start a new run"

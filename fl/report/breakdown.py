@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import Record, RunState

@@ -18,17 +18,18 @@ from fl import __version__, console
 from fl.config import load, located, read_toml, to_dict
 from fl.errors import ConfigError
 from fl.report import formatting
-from fl.report._evidence import files as evidence_files
-from fl.report._kinds import RESULT_FORMATS
-from fl.report.analysis import AnalysisResult, _labels, analysis_tables
+from fl.report.analysis import AnalysisResult, analysis_tables, labels
 from fl.report.csv_format import table_csv
+from fl.report.evidence import files as evidence_files
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
-from fl.report.render import _figures, drawing, plot, view
+from fl.report.kinds import RESULT_FORMATS
+from fl.report.render import drawing, plot, view
+from fl.report.render import figures as figures_module
 from fl.report.summary import RunSummary
-from fl.runfile._labels import LabelsSection
-from fl.system._json_types import to_json_types
+from fl.runfile.labels import LabelsSection
 from fl.system.files import write_atomic
+from fl.system.json_types import to_json_types
 
 JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
@@ -94,7 +95,7 @@ def write_files(
             hint="use --format html, json, csv or png",
         )
     assert file is None or len(formats) == 1
-    if any(makers[name] for name in formats if name in _figures.FORMATS):
+    if any(makers[name] for name in formats if name in figures_module.FORMATS):
         drawing.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
@@ -200,8 +201,8 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
             ending += f"-{len(own) + 1}"
         own.append((ending, lambda _: make(*arguments)))
 
-    for name, part in _labels.parts(found).items():
-        prefix, result, shown = name and table_file_names([name])[0], AnalysisResult(part), _labels.labelled(part)
+    for name, part in labels.parts(found).items():
+        prefix, result, shown = name and table_file_names([name])[0], AnalysisResult(part), labels.labelled(part)
         endings = dict(zip(result.tables, table_file_names(result.tables), strict=True))
         for key in filter(result.tables.get, endings):
             add("csv", [prefix, endings[key]], result.to_csv, key)
@@ -210,8 +211,8 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
                 if table.name not in ("survival", "exclusions", "levels", "tests"):
                     notes = part["notes"] if table.name == "characteristics" else ()
                     add("csv", [prefix, endings[table.name], "formatted"], _formatted_csv, table, notes)
-        for figure, kind in itertools.product(_figures.names(shown), _figures.FORMATS):
-            add(kind, [prefix, figure], _figures.draw, shown, figure, kind)
+        for figure, kind in itertools.product(figures_module.names(shown), figures_module.FORMATS):
+            add(kind, [prefix, figure], figures_module.draw, shown, figure, kind)
     if methods := AnalysisResult(found).methods:
         add("txt", ["methods"], str, methods + "\n")
     return files

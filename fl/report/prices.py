@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.config import load, read_toml
-from fl.config._bounds import NonNegative, check_bounds
+from fl.config.bounds import NonNegative, check_bounds
 from fl.errors import ConfigError
 
 J_PER_KWH = 3.6e6

@@ -16,9 +16,9 @@ from fl.config import load
 from fl.console import Table
 from fl.errors import ConfigError, JournalError
 from fl.metrics import APPROXIMATE_AUROC, direction_of
-from fl.metrics._estimates import NO_METRICS, Intervals
+from fl.metrics.estimates import NO_METRICS, Intervals
 from fl.report import data, formatting
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 from fl.system.text import counted
 
 if TYPE_CHECKING:

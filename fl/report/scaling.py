@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import ArrayFile
-from fl.config._run_kinds import kind_of
-from fl.config._task_specs import spec_of
+from fl.config.run_kinds import kind_of
+from fl.config.task_specs import spec_of
 from fl.errors import FLError
 from fl.report.formatting import names
-from fl.system import state_directory
+from fl.system.files import state_directory
 from fl.workflows import standardisation
 
 

@@ -11,7 +11,7 @@ from fl.config import to_dict
 from fl.errors import FLError
 from fl.privacy.section import PrivacySection
 from fl.runfile import DataSection, RunConfig, SecAggSection, options
-from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S
+from fl.runfile.timeouts import TRAINING_WINDOW_WAIT_S
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
 

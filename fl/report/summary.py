@@ -14,19 +14,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
-from fl.config._run_kinds import kind_of
+from fl.config.run_kinds import kind_of
 from fl.errors import RunError
-from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.metrics.estimates import Evidence
 from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
 from fl.report import formatting, state_resets
-from fl.report._round_time import RoundTime, round_time
 from fl.report.best_round import BestRound
 from fl.report.caveats import caveats
 from fl.report.concern import Concern
 from fl.report.final_steps import FinalSteps, final_steps
 from fl.report.personalisation import Personalisation, personalisation
+from fl.report.round_time import RoundTime, round_time
 
 if TYPE_CHECKING:
     from fl.journal.state import RunState
@@ -236,7 +236,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     from fl.aggregation import ancestry
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
-    from fl.report import _comparability
+    from fl.report import comparability
     from fl.report.facts.lacking_results import lacking_results
     from fl.report.facts.missing_sites import missing_sites, not_evaluated
     from fl.report.scaling import scaling_warning
@@ -252,7 +252,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
             where=found.at,
             kept=has_file and model.is_file(),
             model=str(model.relative_to(journal)) if has_file else "",
-            caveat=_comparability.caveat(state, found),
+            caveat=comparability.caveat(state, found),
         )
     evaluations = (event for entry in state.rounds.values() for event in entry.evaluated.values())
     missing = missing_sites(state, config, journal)
@@ -297,7 +297,7 @@ def _about_evidence(state: RunState, config: Mapping[str, Any]) -> dict[str, Any
     """Return the fields for early stopping, intervals and the baseline."""
     if not (state.stopped or state.evidence or state.baseline_rounds):
         return {}
-    from fl.report._evidence import methods
+    from fl.report.evidence import methods
 
     fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": methods.selection_note(state)}
     if state.evidence:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import ConfigError, StorageError
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 
 OPTIONAL_PACKAGES = {
     "matplotlib": ("a PNG", "pip install matplotlib"),

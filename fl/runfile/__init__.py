@@ -12,28 +12,20 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
 
-from fl.config import _keys, check_range, load, to_dict
-from fl.config._fields import field_values
-from fl.config._project import script
-from fl.config._project.section import CodeSection
-from fl.config._run_kinds import RunKind, kind_of
-from fl.config._task_specs import analysis_spec, spec_of
+from fl.config import check_range, key_matching, load, to_dict
+from fl.config.fields import field_values
+from fl.config.run_kinds import RunKind, kind_of
+from fl.config.task_specs import analysis_spec, spec_of
 from fl.config.unmasked import UNMASKED_HINT
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import (
-    _defaults,
-    _evidence_rules,
-    _script_rules,
-    _tables,
-    _written,
-    analysis_rules,
-    defaults,
-    privacy_rules,
-)
-from fl.runfile._labels import LabelsSection
+from fl.projects import script
+from fl.projects.section import CodeSection
+from fl.runfile import defaults, marked_defaults, raw_tables, written
+from fl.runfile.labels import LabelsSection
+from fl.runfile.rules import analysis_rules, evidence_rules, privacy_rules, script_rules
 from fl.runfile.sections import (
     AnalysisSection,
     DataSection,
@@ -46,7 +38,7 @@ from fl.runfile.sections import (
     SecAggSection,
 )
 from fl.tasks import registry
-from fl.tasks.interface._baseline import BaselineSection
+from fl.tasks.interface.baseline_config import BaselineSection
 from fl.tasks.interface.personalisation import METHODS_BY_KEY, PersonalisationConfig
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.registry import comparison
@@ -70,7 +62,7 @@ __all__ = [
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class RunConfig(_written.RemembersKeys):
+class RunConfig(written.RemembersKeys):
     """A run file."""
 
     task: dict[str, Any]
@@ -147,10 +139,10 @@ class RunConfig(_written.RemembersKeys):
             object.__setattr__(self, "secagg", SecAggSection() if self.secagg else False)
         if self.secagg is None and self.privacy and self.privacy.mode == "distributed":  # which asks for masks
             object.__setattr__(self, "secagg", SecAggSection())
-        object.__setattr__(self, "task", _tables.respelled(RunConfig, {"task": self.task})["task"])
+        object.__setattr__(self, "task", raw_tables.respelled(RunConfig, {"task": self.task})["task"])
         object.__setattr__(self, "task", script.normalised(self.task))
-        object.__setattr__(self, "code", _script_rules.code_for(self.task, self.code))
-        _script_rules.check(field_values(self))
+        object.__setattr__(self, "code", script_rules.code_for(self.task, self.code))
+        script_rules.check(field_values(self))
         if self.training.own_rate and self.training.learning_rate != TrainingConfig().learning_rate:
             object.__setattr__(self, "training", dataclasses.replace(self.training, own_rate=None))  # after an override
         if self.measure:
@@ -194,8 +186,8 @@ class RunConfig(_written.RemembersKeys):
             object.__setattr__(self, "training", dataclasses.replace(self.training, personalisation=personalisation))
         if personalisation:
             self._check_personalisation(personalisation)
-        _evidence_rules.check(field_values(self))
-        object.__setattr__(self, "journal", _evidence_rules.journal_for(field_values(self)))
+        evidence_rules.check(field_values(self))
+        object.__setattr__(self, "journal", evidence_rules.journal_for(field_values(self)))
         if self.journal.keep_best and not (self.evaluation.sites_every or self.evaluation.centre_every):
             raise ConfigError(
                 "journal.keep_best is set, but no round is evaluated", hint="set evaluation.sites_every = 1"
@@ -377,22 +369,22 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
         """
-        return cls.from_tables(values, is_stored=_written.is_stored(values))
+        return cls.from_tables(values, is_stored=written.is_stored(values))
 
     @classmethod
     def from_tables(cls, values: Mapping[str, Any], *, is_stored: bool) -> RunConfig:
         """``from_dict``, for a caller that knows whether the tables still need their defaults."""
         if not is_stored:
-            _tables.check_secagg(values)
-        note, values = _tables.ignored_note(values), _tables.respelled(RunConfig, _tables.deployed(values))
-        values = _tables.with_secagg_table(values)
+            raw_tables.check_secagg(values)
+        note, values = raw_tables.ignored_note(values), raw_tables.respelled(RunConfig, raw_tables.deployed(values))
+        values = raw_tables.with_secagg_table(values)
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
-        with _keys.suggesting(lambda: _tables.suggested_keys(RunConfig, values), values):
+        with key_matching.suggesting(lambda: raw_tables.suggested_keys(RunConfig, values), values):
             tables = _without_disabled(values)
             config = load(cls, tables if is_stored else defaults.expanded(tables, functools.partial(load, cls)))
-        object.__setattr__(config, "_written", None if is_stored else _written.keys_in(values))
+        object.__setattr__(config, "_written", None if is_stored else written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)
         if note:
@@ -406,7 +398,7 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
-        return cls.from_dict(_tables.overridden(RunConfig, _tables.read(Path(path)), overrides or {}))
+        return cls.from_dict(raw_tables.overridden(RunConfig, raw_tables.read(Path(path)), overrides or {}))
 
     def as_new_run(self, overrides: Mapping[str, Any] | None = None) -> RunConfig:
         """Return the configuration with dotted keys replaced, and with the defaults of a run file.
@@ -414,8 +406,8 @@ class RunConfig(_written.RemembersKeys):
         The constructor and a stored run do not give those defaults.
         """
         tables = self.to_dict()
-        tables = defaults.without_keys(tables, defaults.unset_keys(tables, _written.written_of(self)))
-        tables = _tables.plain(_tables.overridden(RunConfig, tables, overrides or {}))
+        tables = defaults.without_keys(tables, defaults.unset_keys(tables, written.written_of(self)))
+        tables = raw_tables.plain(raw_tables.overridden(RunConfig, tables, overrides or {}))
         config = self.from_tables(tables, is_stored=False)
         object.__setattr__(config, "_written", None)  # the tables had every key
         return config
@@ -425,8 +417,8 @@ class RunConfig(_written.RemembersKeys):
         tables = to_dict(self)
         tables["training"].pop("personalisation", None)  # the sites' copy of its own table
         tables.get("code", {}).pop("command", None)  # the manifest's copy of [task]
-        if not _defaults.is_written(self.round.deadline_max_s):
-            tables["round"] |= _defaults.UNWRITTEN_DEADLINE
+        if not marked_defaults.is_written(self.round.deadline_max_s):
+            tables["round"] |= marked_defaults.UNWRITTEN_DEADLINE
         return tables
 
 

@@ -11,17 +11,17 @@ import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-from fl.config._fields import field_values
-from fl.config._project.script import is_script
-from fl.config._run_kinds import kind_of
-from fl.config._task_specs import spec_of
+from fl.config.fields import field_values
 from fl.config.overrides import flattened
+from fl.config.run_kinds import kind_of
+from fl.config.task_specs import spec_of
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
+from fl.projects.script import is_script
 from fl.runfile import privacy_defaults
-from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S
-from fl.runfile._written import Written, dotted_keys
 from fl.runfile.sections import RoundConfig, SecAggSection
+from fl.runfile.timeouts import TRAINING_WINDOW_WAIT_S
+from fl.runfile.written import Written, dotted_keys
 from fl.tasks.interface.training import TrainingConfig
 
 ADAM_LEARNING_RATE = 0.001

@@ -9,12 +9,12 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.runfile import RunConfig, defaults
-from fl.runfile._written import written_of
 from fl.runfile.sections import SecAggSection
+from fl.runfile.written import written_of
 
 
 def with_default_masking(config: RunConfig) -> RunConfig:

@@ -11,9 +11,9 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from fl.config._run_kinds import kind_of
-from fl.config._task_specs import spec_of
 from fl.config.overrides import flattened
+from fl.config.run_kinds import kind_of
+from fl.config.task_specs import spec_of
 from fl.errors import ConfigError
 from fl.metrics import CLIPPED_LOSS
 from fl.tasks import registry

@@ -6,7 +6,7 @@ import dataclasses
 from typing import Annotated, Any, Literal, TypeAlias
 
 from fl.config import check_range, check_site_name, names, share_or_count, unknown
-from fl.config._bounds import (
+from fl.config.bounds import (
     NonNegative,
     NonNegativeInt,
     Positive,
@@ -18,7 +18,7 @@ from fl.config._bounds import (
 )
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
-from fl.runfile._defaults import UNWRITTEN_DEADLINE, Default, DefaultInt
+from fl.runfile.marked_defaults import UNWRITTEN_DEADLINE, Default, DefaultInt
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
 
 ModelPath: TypeAlias = Annotated[str, "path of a model file"]

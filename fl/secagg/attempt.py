@@ -6,8 +6,6 @@ import dataclasses
 import hashlib
 
 from fl.secagg import keys, shamir
-from fl.secagg._masking import Masker
-from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, config_hash, decode_config
 from fl.secagg.encoding import H, dec_site, pieces
 from fl.secagg.errors import (
@@ -23,6 +21,7 @@ from fl.secagg.errors import (
 from fl.secagg.identity import Identity
 from fl.secagg.ledger import Ledger
 from fl.secagg.local import LocalModel, Reply
+from fl.secagg.masking import Masker
 from fl.secagg.messages import (
     Advertisement,
     Agreement,
@@ -57,6 +56,7 @@ from fl.secagg.session import (
 )
 from fl.secagg.sidevector import unrequested
 from fl.secagg.site_state import SiteState
+from fl.secagg.vector_file import VectorFile
 from fl.secagg.vectors import gather, vector_digest
 from fl.system.text import counted
 

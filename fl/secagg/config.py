@@ -11,7 +11,7 @@ import json
 from typing import Annotated, Literal
 
 from fl.config import check_range, load, to_dict
-from fl.config._bounds import NonNegative, Range, Share, check_bounds
+from fl.config.bounds import NonNegative, Range, Share, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers import CipherContext
 from fl.secagg.ciphers import BLOCK_BYTES, cipher, fill
 from fl.secagg.encoding import kdf
 from fl.secagg.profiles import AES_SUITE, Vector
-from fl.system import portable
+from fl.system.machine import portable
 
 SEGMENT_BYTES = 1 << 28
 STREAMS_AT_ONCE = 64

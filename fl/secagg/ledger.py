@@ -12,7 +12,7 @@ import re
 from collections.abc import Collection
 from typing import Any
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.secagg import differencing
 from fl.secagg.config import RoundConfig
 from fl.secagg.differencing import Exposure, TrainingSums

@@ -6,11 +6,11 @@ import dataclasses
 from collections.abc import Callable, Iterable
 
 from fl.privacy.terms import Terms
-from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import RangeError, SecAggError, WeightError
 from fl.secagg.profiles import Vector
-from fl.system.digests import Algorithm
+from fl.secagg.vector_file import VectorFile
+from fl.system.files.digests import Algorithm
 from fl.updates import LocalUpdate
 
 __all__ = ["LocalModel", "LocalUpdate", "Reply"]

@@ -12,14 +12,14 @@ from collections.abc import Sequence
 import numpy as np
 
 from fl.arrays import F32, F64, I64
-from fl.secagg import _wide
-from fl.secagg._vector_file import VectorFile
+from fl.secagg import wide_encoding
 from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import pieces
 from fl.secagg.errors import UnmaskError, VectorError
 from fl.secagg.profiles import Vector
 from fl.secagg.quantise import check_trailer, steps_of
 from fl.secagg.sidevector import SideSum, decode_side, side_length
+from fl.secagg.vector_file import VectorFile
 from fl.secagg.vectors import Pieces, gather, vector_digest
 from fl.updates import Quantise, at_server
 
@@ -114,9 +114,9 @@ class MaskedSum:
         if self.vector is None:
             self.vector = np.zeros(length, dtype)
         if isinstance(received, VectorFile):
-            _wide.add_file(self._config, self.vector, received)
+            wide_encoding.add_file(self._config, self.vector, received)
         else:
-            _wide.add(self._config, self.vector, received)
+            wide_encoding.add(self._config, self.vector, received)
 
     def add_side(self, side: bytes) -> None:
         """Add a site's side vector."""
@@ -140,7 +140,7 @@ class MaskedSum:
         config, vector = self._config, self.vector
         if vector is None:
             raise UnmaskError("the sum of the masked vectors is missing")
-        _wide.add_masks(config, vector, self._side, plus, minus, threads)
+        wide_encoding.add_masks(config, vector, self._side, plus, minus, threads)
         check_trailer(vector[: config.narrow_length], count, config.ring, config.n_max)
         side = decode_side(config.metrics, self._side, count=count)
         self.vector = None
@@ -148,7 +148,7 @@ class MaskedSum:
         signed_P = vector[: config.parameters].view(f"i{vector.itemsize}")
         integers_P = signed_P.astype(np.int64) if is_integral else None
         if config.wide:
-            self.wide_W = _wide.decode(config, vector, count, side.weight)
+            self.wide_W = wide_encoding.decode(config, vector, count, side.weight)
         return self._decode(vector, side.weight), side, integers_P
 
     def _decode(self, sum_V: Vector, weight: float) -> F32:
@@ -162,4 +162,4 @@ class MaskedSum:
         narrow = quantise._decode(sum_V, weight, out[: sum(quantise.sizes_T)])
         if self.wide_W is None:
             return narrow
-        return _wide.join(config, narrow, self.wide_W.astype(np.float32), out)
+        return wide_encoding.join(config, narrow, self.wide_W.astype(np.float32), out)

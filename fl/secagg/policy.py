@@ -10,7 +10,7 @@ import dataclasses
 import math
 from typing import Annotated, Literal
 
-from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, Share, check_bounds
+from fl.config.bounds import NonNegativeInt, Positive, PositiveInt, Range, Share, check_bounds
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import PolicyError
 from fl.secagg.parameters import MIN_SITES, Thresholds

@@ -9,13 +9,13 @@ from functools import partial
 import numpy as np
 
 from fl.arrays import F32
-from fl.secagg._wide import narrow_tensors
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UnmaskError, UpdateError
 from fl.secagg.noised import Noise, noisy_sites
 from fl.secagg.parameters import Thresholds
 from fl.secagg.profiles import AES_SUITE, Profile, Vector
+from fl.secagg.wide_encoding import narrow_tensors
 from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, Weigh, at_site
 from fl.updates.quantise import BLOCK
 

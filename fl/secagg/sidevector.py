@@ -10,7 +10,7 @@ prefix        words                                       value at a site
 ``SUM``       whether it is out of range, digits          that of the whole name, or 0
 ``RATIO``     whether it is out of range, digits of both  the sums ``name/above`` and ``name/below``, or else the mean
                                                           ``name`` over the update's examples, or else nothing
-a flag's      0 or 1, 0                                   see ``fl.secagg._flags``
+a flag's      0 or 1, 0                                   see ``fl.secagg.clipping_flags``
 none          the mean in fixed point, its count          a bounded mean; a missing or non-finite one has no weight
 ============  ==========================================  ===========================================================
 """
@@ -24,7 +24,7 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from fl.secagg import _flags
+from fl.secagg import clipping_flags
 from fl.secagg.errors import UnmaskError
 from fl.updates.weigh import WEIGHT_UNIT, site_weight
 
@@ -133,7 +133,7 @@ def encode_side(
             words += _encode_sums(metrics.get(name, 0.0))
         elif name.startswith(RATIO):
             words += _encode_sums(*_ratio(name.removeprefix(RATIO), metrics, num_examples))
-        elif name.startswith(_flags.PREFIX):
+        elif name.startswith(clipping_flags.PREFIX):
             words += [int(name in flags), 0]
         elif math.isfinite(mean := metrics.get(name, math.nan)):
             bounded = min(max(mean, -METRIC_LIMIT), METRIC_LIMIT)
@@ -192,7 +192,7 @@ def _number_of(digits: Sequence[int]) -> int:
 def _decode(name: str, words: Sequence[int], side: SideSum) -> None:
     """Enter the value of one name's words in ``side``."""
     first, *rest = words
-    if name.startswith(_flags.PREFIX):
+    if name.startswith(clipping_flags.PREFIX):
         side.flags[name] = first
     elif not any(words):
         return

@@ -13,7 +13,7 @@ from typing import Any
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.secagg.errors import SealError
 from fl.secagg.shamir import SHARE_BYTES, Random
 

@@ -19,8 +19,8 @@ from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.ledger import Ledger
 from fl.secagg.roster import Roster, read_roster
-from fl.system._file_errors import reading
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import reading
 
 AGGREGATOR_KEY, IDENTITY, ROSTER, AUTHORITY = "aggregator.key", "identity.key", "roster.json", "authority.pub"
 """File names: the centre's private key, a site's private key, the signed roster, and its public signing key."""

@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.secagg._vector_file import VectorFile
 from fl.secagg.errors import VectorError
 from fl.secagg.profiles import Vector
-from fl.system._hashes import raw_digest
-from fl.system.digests import Algorithm, _content_digest
+from fl.secagg.vector_file import VectorFile
+from fl.system.files.digests import Algorithm, _content_digest
+from fl.system.files.hashes import raw_digest
 
 Pieces = npt.NDArray[Any] | Iterable[bytes | memoryview]
 

@@ -12,13 +12,13 @@ from typing import Any
 
 from fl import __version__
 from fl.serving import status
-from fl.serving._access_log import Access, AccessLog
-from fl.serving._credentials import UNNAMED, Tokens, authorise
+from fl.serving.access_log import Access, AccessLog
+from fl.serving.credentials import UNNAMED, Tokens, authorise
 from fl.serving.inference import Engine, InferenceJob
 from fl.serving.metrics import Metrics
 from fl.serving.protocol import RequestError, Response
 from fl.serving.repository import Repository
-from fl.system._http import OVER_LIMIT
+from fl.system.network.http import OVER_LIMIT
 
 Message = Mapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

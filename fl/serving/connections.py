@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE
 
 from fl.serving.protocol import Response
-from fl.system._http import OVER_LIMIT, NoUpgradeProtocol
+from fl.system.network.http import OVER_LIMIT, NoUpgradeProtocol
 
 MAX_HEAD_BYTES = 64 * 1024
 

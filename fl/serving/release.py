@@ -7,7 +7,7 @@ import re
 from typing import Annotated
 
 from fl.config import names
-from fl.config._bounds import Positive, Range, Share, check_bounds
+from fl.config.bounds import Positive, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 FORMAT = 1

@@ -23,8 +23,8 @@ from fl.predict.manifest import Manifest
 from fl.predict.predictor import Predictor
 from fl.serving import directory, drift, status
 from fl.serving.protocol import RequestError, Schema
-from fl.system import memory
-from fl.system.digests import file_digest
+from fl.system.files.digests import file_digest
+from fl.system.machine import memory
 
 log = logging.getLogger(__name__)
 

@@ -16,16 +16,17 @@ from collections.abc import Awaitable, Callable, Iterator
 import uvicorn
 
 from fl.errors import BusyError, ConfigError
-from fl.serving._access_log import AccessLog
-from fl.serving._credentials import Certificate, WatchedFiles, read_tokens
+from fl.serving.access_log import AccessLog
 from fl.serving.app import Api, Message, Receive, Send
 from fl.serving.connections import BoundedProtocol
+from fl.serving.credentials import Certificate, WatchedFiles, read_tokens
 from fl.serving.inference import Engine
 from fl.serving.repository import Repository
 from fl.serving.settings import Settings
-from fl.system import _liveness, memory
 from fl.system.files import check_exists
 from fl.system.logs import log_records
+from fl.system.machine import memory
+from fl.system.processes import liveness
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class ModelServer:
             problems=self._problems,
         )
         self._stop_at_s = float("inf")
-        self._has_stopped = _liveness.StopEvent()
+        self._has_stopped = liveness.StopEvent()
         self._watched: list[WatchedFiles] = []
         self._certificate: Certificate | None = None
         with contextlib.ExitStack() as on_error:
@@ -79,7 +80,7 @@ class ModelServer:
 
     def run(self) -> None:
         """Serve until ``stop`` is called and the requests in progress have been answered."""
-        _liveness.expect_main_loop()
+        liveness.expect_main_loop()
         self._engine.start()
         if self.settings.models:
             self._has_stopped.thread("repository", self._poll, daemon=True).start()
@@ -135,7 +136,7 @@ class ModelServer:
         tasks = [asyncio.create_task(listener.serve([listener.socket])) for listener in self._listeners]
         while not all(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=0.1)
-            _liveness.beat(_liveness.MAIN)
+            liveness.beat(liveness.MAIN)
             now_s = time.monotonic()
             for listener in self._listeners:
                 listener.should_exit = now_s >= self._stop_at_s or any(task.done() for task in tasks)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 from fl.config import names
-from fl.config._bounds import NonNegative, Positive, PositiveInt, Range, check_bounds
+from fl.config.bounds import NonNegative, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ import json
 from typing import Any, Literal
 
 from fl.config import load
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.errors import ConfigError
 
 PATH = "/status"

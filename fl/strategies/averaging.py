@@ -15,7 +15,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fl.arrays import F32
-from fl.config._bounds import NonNegative, check_bounds
+from fl.config.bounds import NonNegative, check_bounds
 from fl.errors import RunError
 from fl.strategies.base import Rule, Scan, Strategy, Tiles, Update
 

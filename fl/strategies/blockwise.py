@@ -31,7 +31,7 @@ from fl.arrays import F32, F64
 from fl.errors import RunError
 from fl.strategies.base import Strategy, Tiles, Update
 from fl.strategies.statistics import RunningStatistic, next_running_statistics
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 
 V = TypeVar("V")
 

@@ -12,7 +12,7 @@ import math
 from collections.abc import Sequence
 from typing import Annotated, ClassVar
 
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.strategies.base import Rule, Scan, Strategy, Update
 from fl.strategies.sorting import MiddleMean
 

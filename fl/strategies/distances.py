@@ -21,7 +21,7 @@ from typing import ClassVar
 import numpy as np
 
 from fl.arrays import F32, F64
-from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, check_bounds
+from fl.config.bounds import NonNegativeInt, Positive, PositiveInt, check_bounds
 from fl.strategies.averaging import WeightedSum, example_shares, shares
 from fl.strategies.base import Rule, Scan, Strategy, Tiles, Update
 

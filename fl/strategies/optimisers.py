@@ -23,7 +23,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 
 from fl.arrays import F32
-from fl.config._bounds import NonNegative, Positive, Range, check_bounds
+from fl.config.bounds import NonNegative, Positive, Range, check_bounds
 from fl.errors import ConfigError
 from fl.strategies.averaging import FedAvg
 

@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _keys, _keys_of, load, plugins, unknown
-from fl.config._keys import closest
+from fl.config import _keys_of, key_matching, load, unknown
+from fl.config.key_matching import closest
 from fl.errors import ConfigError
+from fl.projects import plugins
 from fl.strategies.averaging import FedAvg, FedProx
 from fl.strategies.base import Strategy
 from fl.strategies.coordinatewise import Median, TrimmedMean
@@ -66,8 +67,8 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
             raise ConfigError(error.message, hint=f'set personalisation.method = "{method}" instead')
         more = "" if closest(name, STRATEGIES) else "; a custom strategy is written as my_module:MyStrategy"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
-    elsewhere = [key for key in _keys.SYNONYMS if not key.startswith("strategy.")]
-    with _keys.suggesting(lambda: [*_keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):
+    elsewhere = [key for key in key_matching.SYNONYMS if not key.startswith("strategy.")]
+    with key_matching.suggesting(lambda: [*_keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):
         return load(STRATEGIES[name], options, table="strategy")
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 
 from fl.arrays import F32
-from fl.config._bounds import Positive, Range, check_bounds
+from fl.config.bounds import Positive, Range, check_bounds
 from fl.strategies.averaging import FedAvg
 from fl.strategies.base import RoundResult
 from fl.updates.variables import Variable, Weighting

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fl.system._user_packages import warn_if_hidden
+from fl.system.user_packages import warn_if_hidden
 
 INSTALLED = Path(__file__).resolve().parents[2]
 ALIAS = "_fedfleet_server"

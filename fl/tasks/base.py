@@ -57,12 +57,12 @@ import numpy.typing as npt
 from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
-from fl.tasks.data._loading import batch_keys as _batch_keys
-from fl.tasks.data._loading import structure
-from fl.tasks.interface import _opt_in
+from fl.tasks.data.loading import batch_keys as _batch_keys
+from fl.tasks.data.loading import structure
+from fl.tasks.interface import opt_in
 from fl.tasks.interface.site import Site as Site
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer import _own_loss
+from fl.tasks.trainer import own_loss
 from fl.tasks.weights.frozen import Role
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class Task(abc.ABC):
         super().__init_subclass__(**options)
         for method, is_used in (("evaluate", evaluate), ("site_weight", site_weight)):
             if is_used is not None:
-                _opt_in.declare(cls, method, is_used=is_used)
+                opt_in.declare(cls, method, is_used=is_used)
         if batch_keys is not None:
             cls._named_batch_keys = _batch_keys.checked(batch_keys)  # type: ignore[attr-defined]
         if lightning is not None:
@@ -176,7 +176,7 @@ class Task(abc.ABC):
         Raises:
             TaskError, ConfigError: If an argument or the data is invalid.
         """
-        from fl.tasks._inline import methods, sources
+        from fl.tasks.inline import methods, sources
 
         if optimiser is not None and optimizer is not None:
             raise TaskError("optimiser and optimizer are the same argument", hint="pass one of them")
@@ -187,7 +187,7 @@ class Task(abc.ABC):
         keywords: dict[str, Any] = {"lightning": True, "batch_keys": batch_keys}
         for name, function in (("evaluate", evaluate), ("site_weight", site_weight)):
             if function is not None:
-                members[name] = staticmethod(methods.checked(name, function, *_opt_in.ARGUMENTS[name]))
+                members[name] = staticmethod(methods.checked(name, function, *opt_in.ARGUMENTS[name]))
                 keywords[name] = True
         task: Task = type("from_datasets", (Task,), members, **keywords)()
         return task
@@ -295,9 +295,9 @@ class Task(abc.ABC):
             targets: A batch of targets, on the device; for the default, class indices, int64, shape ``(N,)``.
         """
         if _uses_training_step(self, model):
-            loss: Tensor = _own_loss.step_loss(model, _batch_keys.for_step(self, inputs, targets))
+            loss: Tensor = own_loss.step_loss(model, _batch_keys.for_step(self, inputs, targets))
         else:
-            loss = _own_loss.default_loss(model, inputs, targets)
+            loss = own_loss.default_loss(model, inputs, targets)
         return loss
 
     def optimiser(self, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Optimiser:
@@ -417,7 +417,7 @@ class Task(abc.ABC):
                 hint="implement its weighted_loss method, or leave class_weights out",
                 public=True,
             )
-        return weighted_cross_entropy(_own_loss.logits_in(structure.call_model(model, inputs)), targets, weights)
+        return weighted_cross_entropy(own_loss.logits_in(structure.call_model(model, inputs)), targets, weights)
 
     def predictions(self, outputs: Any, targets: Any) -> tuple[Tensor, Tensor]:
         """Return the predictions and ground truth from which ``evaluation.metrics`` are computed.
@@ -429,7 +429,7 @@ class Task(abc.ABC):
         Returns:
             Logits ``(N, C)`` and class indices ``(N,)``; for regression, predictions and targets, both ``(N,)``.
         """
-        logits = _own_loss.logits_in(outputs)
+        logits = own_loss.logits_in(outputs)
         return outputs if logits is outputs else logits.squeeze(1), targets
 
     def ratio_metrics(self, outputs: Any, targets: Any) -> Mapping[str, tuple[float, float]]:
@@ -551,7 +551,7 @@ def _default_metrics(task: Task, outputs: Any, targets: Any) -> dict[str, Tensor
     from torch import Tensor
 
     if not overrides(task, "loss"):
-        outputs = _own_loss.logits_in(outputs)
+        outputs = own_loss.logits_in(outputs)
     if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or targets.is_floating_point():
         return {}
     if outputs.ndim < 2 or outputs.shape[1] < 2:
@@ -587,11 +587,11 @@ def _uses_training_step(task: Task, model: nn.Module) -> bool:
     """Whether a model is a ``LightningModule`` whose steps provide its task's loss."""
     # A module with ``forward`` also works as a plain one, so its task must opt in with ``lightning=True``.
     has_step = _offers_training_step(task, model)
-    return has_step and bool(getattr(task, "_is_lightning", not _own_loss.defines(model, "forward")))
+    return has_step and bool(getattr(task, "_is_lightning", not own_loss.defines(model, "forward")))
 
 
 def _offers_training_step(task: Task, model: nn.Module) -> bool:
-    return _own_loss.defines(model, "training_step") and not overrides(task, "loss")
+    return own_loss.defines(model, "training_step") and not overrides(task, "loss")
 
 
 def weighted_cross_entropy(outputs: Tensor, targets: Tensor, weights: Tensor) -> Tensor:

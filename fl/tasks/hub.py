@@ -19,12 +19,12 @@ from urllib.parse import quote
 from fl import console
 from fl.data.access import is_inside
 from fl.errors import TaskError
-from fl.system._formatting import one_line
-from fl.system.extras import require
 from fl.system.files import write_atomic
+from fl.system.formatting import one_line
+from fl.system.installation.extras import require
 from fl.tasks import registry
 from fl.tasks.interface.site import Site
-from fl.tasks.weights import _sent_base
+from fl.tasks.weights import sent_base
 
 FILES = (
     "model*.safetensors",
@@ -154,7 +154,7 @@ def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> Non
 
     ``data.paths = "any"`` restricts only a base whose weights leave the site.
     """
-    if _sent_base.is_admitted(base):
+    if sent_base.is_admitted(base):
         return
     roots = [*map(Path, site.access.model_dirs), *filter(None, [site.data_dir])]
     is_confined = site.access.is_confined and (site.access.confines_bases or is_uploaded)

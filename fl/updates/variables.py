@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Annotated, Literal
 
 from fl.arrays import Layout
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 PREFIX = "__strategy__/"

@@ -11,7 +11,7 @@ import numpy as np
 from fl import disclosure
 from fl.analyses import Analysis
 from fl.config import load, to_dict
-from fl.data import _people, data_warnings
+from fl.data import data_warnings, people_counts
 from fl.errors import ConfigError, FaultError, StorageError
 from fl.metrics import combining, not_finite, pooled, score_bins
 from fl.policy import analysis_checks, minimums, request_checks
@@ -21,27 +21,27 @@ from fl.protocol.port import Request
 from fl.protocol.tags import Tag, with_tag
 from fl.queries import Readiness
 from fl.queries.suppression import People, counting_people, suppress_evaluation, suppress_sums
-from fl.secagg._flags import MAX_CLIP
+from fl.secagg.clipping_flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
-from fl.tasks._user_code import late_imports
 from fl.tasks.data import batches, holdout_marks
-from fl.tasks.data._loading import loaders, uncounted
 from fl.tasks.data.class_counts import classes_and_people, count_classes
-from fl.tasks.interface import _kept, _opt_in
-from fl.tasks.interface._trainer import Feature, Trainer, features_of, privacy_feature
+from fl.tasks.data.loading import loaders, uncounted
+from fl.tasks.interface import loaded_parts, opt_in
 from fl.tasks.interface.hooks import TrainingHook
+from fl.tasks.interface.trainer import Feature, Trainer, features_of, privacy_feature
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, personalise, train
 from fl.tasks.runtime import site_seeds
-from fl.tasks.trainer import _ranks
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.trainer import rank_processes
 from fl.tasks.trainer.loop import EvaluationResult
+from fl.tasks.trainer.selection import trainer_of
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
+from fl.tasks.user_code import late_imports
 from fl.updates.variables import Variable
 from fl.updates.weigh import rounded_up
-from fl.worker import _baseline, initial_model
+from fl.worker import baseline_requests, initial_model
 from fl.worker.job import Result, WorkerJob
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
@@ -69,7 +69,7 @@ def compute(job: WorkerJob) -> Result:
     """
     with contextlib.ExitStack() as stack:
         stack.enter_context(late_imports.isolated(job.task))
-        if run := _kept.run_of(job.task):
+        if run := loaded_parts.run_of(job.task):
             stack.enter_context(run.computing(type(job.operation).__name__))
         if job.operation.uses_split:
             site = job.private.site if job.private else job.site
@@ -103,15 +103,15 @@ def _dispatch(job: WorkerJob) -> Result:
         case operations.Evaluate() | operations.EvaluatePersonalised() as operation:
             return _evaluate(job, operation)
         case operations._TrainBaseline() as operation:
-            return _baseline.train(job, operation)
+            return baseline_requests.train(job, operation)
         case operations._CompareBaseline() as operation:
-            return _baseline.compare(job, operation)
+            return baseline_requests.compare(job, operation)
         case operations.Personalise() as operation:
             return _personalise(job, operation)
         case operations.Train() as operation:
             return _sum_gradients(job) if job.private else _train(job, operation)
         case operations.RunQuery():
-            with _kept.working(job.task, "evaluation"):
+            with loaded_parts.working(job.task, "evaluation"):
                 return _bounded_query(job) if job.private else _query(job)
     raise ConfigError(f"this site cannot compute {type(job.operation).__name__}", public=True)
 
@@ -160,7 +160,7 @@ def _rounded_weight(job: WorkerJob) -> Result:
         dataset = loaders.read(job.task, job.site)
         num_examples = batches.count(dataset, f"site {job.site.id}", "training")
     minimums.check(job, "training", num_examples)
-    weight = _opt_in.weight(job.task, loaders.source_of(dataset)) or num_examples
+    weight = opt_in.weight(job.task, loaders.source_of(dataset)) or num_examples
     placeholder_P = np.zeros(1, np.float32) if job.is_masked else None
     return Result(vector_P=placeholder_P, num_examples=rounded_up(weight), rows=num_examples)
 
@@ -187,7 +187,7 @@ def _class_sums(job: WorkerJob, *, only_number: bool = False) -> tuple[int, dict
     if only_number:  # no count leaves, so none is suppressed
         return num_examples, {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / num_examples}
     identified = classes_and_people(job.task, job.site, "training")
-    people = People(classes=_people.count(*identified).tolist()) if identified else None
+    people = People(classes=people_counts.count(*identified).tolist()) if identified else None
     return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
 
 
@@ -234,7 +234,7 @@ def _train(job: WorkerJob, operation: Train) -> Result:
     """The update; if it is masked, with the metrics of the global model among its own."""
     training = training_config_for(job.request, job.training, job.site.id, operation=operation)
     if operation.work:
-        _opt_in.check_equal_time(_opt_in.methods_of(job.task))
+        opt_in.check_equal_time(opt_in.methods_of(job.task))
     received = job.model
     job, variables, hooks = receive_variables(job, operation, training)
     is_evaluated = operation.evaluate and job.is_masked
@@ -293,9 +293,9 @@ def _data_parallel(job: WorkerJob, training: TrainingConfig) -> contextlib.Abstr
     if trainer.starts_own_ranks:
         return contextlib.nullcontext(0)
     if obstacle := trainer.obstacle(Feature.DATA_PARALLEL):
-        _ranks.decline(obstacle.cause)
+        rank_processes.decline(obstacle.cause)
         return contextlib.nullcontext(0)
-    return _ranks.started(training.device)
+    return rank_processes.started(training.device)
 
 
 def receive_variables(
@@ -320,7 +320,7 @@ def _personalise(job: WorkerJob, operation: operations.Personalise) -> Result:
         )
     if job.private:  # the same train/evaluation split as in the rounds
         site = dataclasses.replace(job.private.site, state=site.state)
-    _ranks.decline("it builds a personalised model")
+    rank_processes.decline("it builds a personalised model")
     rows: list[int] = []
     seed = site_seeds.of_training(site, job.request.seed, job.model, training)
     personalise(job.task, job.model, site, training, seed=seed, on_result=lambda done: rows.append(done.num_examples))
@@ -330,7 +330,7 @@ def _personalise(job: WorkerJob, operation: operations.Personalise) -> Result:
 
 def _sum_gradients(job: WorkerJob) -> Result:
     assert job.private
-    _ranks.decline("the run has [privacy]")
+    rank_processes.decline("the run has [privacy]")
     summed, division = job.private.sum_gradients(job.request, job.model)
     terms, rows = job.private.terms, summed.num_examples
     if terms.protects == "site":  # the noise hides the whole site, and a refusal would reveal its size

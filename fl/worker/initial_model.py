@@ -20,10 +20,10 @@ from fl.secagg import differencing
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.sidevector import SUM
 from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders
-from fl.tasks.interface._trainer import Feature, Trainer
+from fl.tasks.data.loading import loaders
+from fl.tasks.interface.trainer import Feature, Trainer
 from fl.tasks.personalisation.site import initial_arrays
-from fl.tasks.trainer._torch_trainer import TorchTrainer
+from fl.tasks.trainer.torch_trainer import TorchTrainer
 from fl.tasks.weights import provenance
 from fl.tasks.weights.frozen import LOCAL, base_of
 from fl.tasks.weights.outline import Outline, without_digest
@@ -73,7 +73,7 @@ def _initial_arrays(
 ) -> dict[str, F32]:
     is_first_step = isinstance(operation, operations.Initialise | operations.DescribeModel)
     if is_first_step and operation.protects and not trainer.private_names(job.site):
-        from fl.tasks.per_example._preflight import rehearse  # imports torch
+        from fl.tasks.per_example.preflight import rehearse  # imports torch
 
         rehearse(job.task, job.site, operation.protects)
     method = job.training.personalisation

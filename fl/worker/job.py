@@ -11,7 +11,7 @@ import numpy.typing as npt
 from fl.analyses import query as _  # noqa: F401  # registers the query of analyses
 from fl.arrays import Arrays
 from fl.errors import ConfigError
-from fl.policy._request import DecodedRequest
+from fl.policy.request import DecodedRequest
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
 

@@ -39,14 +39,14 @@ from fl.secagg.noised import noised
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
 from fl.tasks.base import Site, Task
-from fl.tasks.interface import _kept, _opt_in
+from fl.tasks.interface import loaded_parts, opt_in
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.per_example._whole_site import clipped_update
-from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.per_example.whole_site import clipped_update
+from fl.tasks.registry.unloaded import UnloadedTask
 from fl.updates import LocalUpdate
 
 if TYPE_CHECKING:
-    from fl.tasks.per_example._records import Records
+    from fl.tasks.per_example.records import Records
 
 SECRET = "privacy.key"  # noqa: S105  # a file name
 """The site's secret, in the state directory of a site that has no identity key."""
@@ -88,7 +88,7 @@ class PrivateSite:
             ConfigError: If the terms are invalid, or the site has no directory for a ledger.
             RefusedError: If the terms violate the owner's policy.
         """
-        _opt_in.check_private(_opt_in.methods_of(task))
+        opt_in.check_private(opt_in.methods_of(task))
         if home is None:
             raise ConfigError("this site has no state directory for a privacy ledger", public=True)
         group = getattr(task, "group", None)
@@ -130,7 +130,7 @@ class PrivateSite:
         """Return the sum of clipped gradients, or the clipped update, without noise; and ``Charge.division``."""
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
         if terms.protects == "site":
-            with _kept.working(task, "training"):
+            with loaded_parts.working(task, "training"):
                 vector_P, names = clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
             return expand_to_layout(arrays, names, vector_P, 1), ""
         trained, evaluated, division = records_for_round(task, site, terms, request.round)
@@ -222,7 +222,7 @@ def records_for_round(task: Task, site: Site, terms: Terms, number: int) -> tupl
     Raises:
         TaskError: As ``Records.of`` does, and if a partition would be empty.
     """
-    from fl.tasks.per_example._records import Records
+    from fl.tasks.per_example.records import Records
 
     trained = Records.of(task, site, "training", terms.protects)
     evaluated = Records.of(task, site, "evaluation", terms.protects)
@@ -256,19 +256,19 @@ def sum_records(
 ) -> LocalUpdate:
     """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
     from fl.tasks.per_example import sums
-    from fl.tasks.per_example._metrics import sum_metrics, sum_scores
+    from fl.tasks.per_example.metrics import sum_metrics, sum_scores
 
     common_args, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
-    with _kept.working(task, "training"):
+    with loaded_parts.working(task, "training"):
         gradients = sums.sum_gradients(
             *common_args, clip=terms.clip, seed=seed, records=parts[0], class_weights=terms.class_weights
         )
-    with _kept.working(task, "evaluation"):
+    with loaded_parts.working(task, "evaluation"):
         metrics = sum_metrics(*common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
     summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
     metrics_M = metrics.vector * (noise.MAX_NORM / terms.metric_divisor)
     if terms.score_bins:
-        with _kept.working(task, "evaluation"):
+        with loaded_parts.working(task, "evaluation"):
             scores = sum_scores(
                 *common_args, bins=terms.score_bins, seed=seeding.derive(seed, "scores"), records=parts[1]
             )

@@ -27,7 +27,6 @@ from fl.privacy.terms import Terms
 from fl.protocol.port import EVALUATION, Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.secagg import differencing
-from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.errors import ModelMismatchError, PolicyDifferenceError, PolicyError, RangeError, WeightError
@@ -36,9 +35,10 @@ from fl.secagg.local import Reply as SiteReply
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
 from fl.secagg.storage import AUTHORITY, IDENTITY, read_identity, read_public_key
-from fl.system._hashes import raw_digest
-from fl.system.digests import DIGESTS, Algorithm
+from fl.secagg.vector_file import VectorFile
 from fl.system.files import write_atomic
+from fl.system.files.digests import DIGESTS, Algorithm
+from fl.system.files.hashes import raw_digest
 
 LEDGER = "ledger.json"
 RECEIPTS_KEPT = 100

@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
 from fl.system.files import sync_directory
-from fl.system.portable import _descriptor_path
+from fl.system.files.file_errors import writing
+from fl.system.handles import open_descriptor
+from fl.system.machine.portable import _descriptor_path
 
 LARGE_BYTES = 16 << 20
 """Less than this stays in memory."""

@@ -14,9 +14,9 @@ from pathlib import Path
 from fl.causes import Cause
 from fl.console import human_bytes
 from fl.errors import StorageError
-from fl.system import disk
-from fl.worker._update_slot import PREFIX
+from fl.system.files import disk
 from fl.worker.state_store import StateStore
+from fl.worker.update_slot import PREFIX
 
 MIB = 1 << 20
 

@@ -23,8 +23,8 @@ from fl.causes import Cause
 from fl.errors import StorageError, TaskError
 from fl.protocol.site_state import StateRef
 from fl.protocol.tags import Tag, with_tag
-from fl.system._file_errors import reading, writing
 from fl.system.files import open_atomic, sync_directory
+from fl.system.files.file_errors import reading, writing
 from fl.worker.state_draft import LARGE_BYTES, Draft
 
 Content = bytes | memoryview | mmap.mmap
@@ -95,15 +95,15 @@ class DirectoryStore:
     durable: bool = True
 
     @property
-    def directory(self) -> Path:  # noqa: D102
+    def directory(self) -> Path:
         return self.path
 
-    def keys(self, prefix: str) -> list[str]:  # noqa: D102
+    def keys(self, prefix: str) -> list[str]:
         with reading(self.path / prefix, StorageError), contextlib.suppress(FileNotFoundError):
             return sorted(key for name in os.listdir(self.path / prefix) if KEY.fullmatch(key := f"{prefix}/{name}"))
         return []
 
-    def read(self, key: str) -> Content | None:  # noqa: D102
+    def read(self, key: str) -> Content | None:
         path = self._file(key)
         with reading(path, StorageError), contextlib.suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
             if os.fstat(file.fileno()).st_size <= SMALL_BYTES:
@@ -111,21 +111,21 @@ class DirectoryStore:
             return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
         return None
 
-    def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:  # noqa: D102
+    def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:
         with open_atomic(self._prepare(key), mode=0o600, sync=self.durable) as file:
             for chunk in chunks:
                 file.write(chunk)
 
-    def new_draft(self, header_bytes: int) -> Draft:  # noqa: D102
+    def new_draft(self, header_bytes: int) -> Draft:
         with writing(self.path):
             self._make_directory(self.path)
         return Draft(self.path, header_bytes)
 
-    def write_draft(self, key: str, draft: Draft) -> None:  # noqa: D102
+    def write_draft(self, key: str, draft: Draft) -> None:
         if not draft.link(self._prepare(key), sync=self.durable):
             self.write(key, [draft.content()])
 
-    def link(self, key: str, source: str) -> None:  # noqa: D102
+    def link(self, key: str, source: str) -> None:
         self.write_file(key, self._file(source))
 
     def write_file(self, key: str, source: Path) -> None:
@@ -144,7 +144,7 @@ class DirectoryStore:
             if self.durable:
                 sync_directory(path.parent)
 
-    def delete(self, key: str) -> None:  # noqa: D102
+    def delete(self, key: str) -> None:
         with writing(self._file(key)):
             self._file(key).unlink(missing_ok=True)
 
@@ -184,14 +184,14 @@ class MemoryStore:
     changes: dict[str, bytes | Draft | None] = dataclasses.field(default_factory=dict)
     directory: Path | None = None
 
-    def keys(self, prefix: str) -> list[str]:  # noqa: D102
+    def keys(self, prefix: str) -> list[str]:
         return sorted(key for key in self.files if key.startswith(f"{prefix}/"))
 
-    def read(self, key: str) -> Content | None:  # noqa: D102
+    def read(self, key: str) -> Content | None:
         content = self.files.get(_checked(key))
         return content.content() if isinstance(content, Draft) else content
 
-    def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:  # noqa: D102
+    def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:
         buffer = io.BytesIO()
         remaining = iter(chunks)
         for chunk in remaining:
@@ -203,16 +203,16 @@ class MemoryStore:
             buffer.write(chunk)
         self._record(key, buffer.getvalue())
 
-    def new_draft(self, header_bytes: int) -> Draft | None:  # noqa: D102
+    def new_draft(self, header_bytes: int) -> Draft | None:
         return DirectoryStore(self.directory, durable=False).new_draft(header_bytes) if self.directory else None
 
-    def write_draft(self, key: str, draft: Draft) -> None:  # noqa: D102
+    def write_draft(self, key: str, draft: Draft) -> None:
         self._record(key, draft)
 
-    def link(self, key: str, source: str) -> None:  # noqa: D102
+    def link(self, key: str, source: str) -> None:
         self.write(key, [memoryview(self.read(source) or b"")])
 
-    def delete(self, key: str) -> None:  # noqa: D102
+    def delete(self, key: str) -> None:
         if _checked(key) in self.files:
             del self.files[key]
             self.changes[key] = None
@@ -228,11 +228,11 @@ class StoredAnswers:
 
     store: StateStore
 
-    def read(self, run: str) -> bytes | None:  # noqa: D102
+    def read(self, run: str) -> bytes | None:
         content = self.store.read(f"{run_key(run)}/{ANSWER}")
         return None if content is None else bytes(content)
 
-    def write(self, run: str, content: bytes) -> None:  # noqa: D102
+    def write(self, run: str, content: bytes) -> None:
         self.store.write(f"{run_key(run)}/{ANSWER}", [content])
 
 

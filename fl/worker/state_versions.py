@@ -77,19 +77,19 @@ class StoredState(SiteState):
         self._reserved_bytes = [-1]
         """The largest size that has passed, shared with the branches, whose drafts already take some of it."""
 
-    def reserve(self, size_bytes: int) -> None:  # noqa: D102
+    def reserve(self, size_bytes: int) -> None:
         if size_bytes > self._reserved_bytes[0]:
             self.versions.make_room(size_bytes, self.outlook)
             self._reserved_bytes[0] = size_bytes
 
-    def allocate(self, size_bytes: int) -> npt.NDArray[np.uint8]:  # noqa: D102
+    def allocate(self, size_bytes: int) -> npt.NDArray[np.uint8]:
         if size_bytes < LARGE_BYTES:
             return super().allocate(size_bytes)
         if self._draft is None or self._draft.is_complete:
             self._draft = self.versions.store.new_draft(state_file.header_room(size_bytes))
         return self._draft.allocate(size_bytes) if self._draft else super().allocate(size_bytes)
 
-    def branch(self, values: Mapping[str, StateArrays], round: int) -> SiteState:  # noqa: D102
+    def branch(self, values: Mapping[str, StateArrays], round: int) -> SiteState:
         state = StoredState(self.versions, values, round)
         state.outlook = self.outlook
         state._read_result = None

@@ -30,8 +30,6 @@ from fl.policy import analysis_checks, request_checks
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
-from fl.protocol._texts import redacted
-from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.contributors import TOKEN
 from fl.protocol.operations import (
     _BASELINE_OPERATIONS,
@@ -47,11 +45,13 @@ from fl.protocol.operations import (
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
+from fl.protocol.texts import redacted
+from fl.protocol.time_parts import IS_RESUMED
 from fl.queries.base import HEAD
 from fl.queries.evaluation import Evaluation
 from fl.secagg import differencing
 from fl.secagg.errors import PolicyError
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 from fl.tasks.base import Site, Task
 from fl.tasks.data import fingerprints
 from fl.tasks.interface.site import use_site
@@ -60,23 +60,23 @@ from fl.tasks.weights.frozen import OTHER_BASE, BaseMismatchError
 from fl.updates import LocalUpdate, Step, at_site
 from fl.updates.variables import PREFIX
 from fl.worker import initial_model, releases, site_state
-from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Result, WorkerJob
 from fl.worker.secagg import refusal_cause
 from fl.worker.state_store import StateStore, StoredAnswers
 from fl.worker.state_versions import Outlook, Version
+from fl.worker.update_slot import Offer
 
 if TYPE_CHECKING:
-    from fl.secagg._vector_file import VectorFile
     from fl.secagg.profiles import Vector
-    from fl.system.digests import Algorithm
-    from fl.worker._kept_update import KeptUpdate
+    from fl.secagg.vector_file import VectorFile
+    from fl.system.files.digests import Algorithm
     from fl.worker.error_feedback import ErrorFeedback
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
+    from fl.worker.stored_update import KeptUpdate
 
-_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings.RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
+_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings.RESTARTS_KEEP, *assigned_gpu.WARNINGS)
 """These depend on no record, so they leave the site also when the others may not."""
 
 
@@ -320,7 +320,7 @@ class Worker:
         offer = Offer.read(self.store)
         if offer is None:
             return None
-        from fl.worker._kept_update import KeptUpdate  # imports cryptography, which other runs do not need
+        from fl.worker.stored_update import KeptUpdate  # imports cryptography, which other runs do not need
 
         assert job.secure
         return KeptUpdate(self.store, offer, job.secure.derive_key(self.site.id, b"fedfleet kept update"))

@@ -25,12 +25,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from fl.aggregation import _limits, private
-from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation import private
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.missing_state import MissingStateError
 from fl.aggregation.transport import list_reasons
+from fl.aggregation.waiting import time_limits
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import ArrayFile
 from fl.causes import Cause
 from fl.errors import RunError, TooFewSitesError
@@ -39,7 +40,7 @@ from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
-from fl.workflows._retry import CohortPolicy
+from fl.workflows.retry import CohortPolicy
 from fl.workflows.workflow import Runner, Step
 
 T = TypeVar("T")
@@ -155,7 +156,7 @@ class AllSites:
             request = operation.request(round=0, attempt=num_attempts, seed=seed, privacy=terms)
             with ArrayFile(model) if model else contextlib.nullcontext() as file:
                 exchange.sites.ask(sites, request, file)
-            window = ReplyWindow(exchange, _limits.untimed_deadline_s(self._config.round), needed=len(sites))
+            window = ReplyWindow(exchange, time_limits.untimed_deadline_s(self._config.round), needed=len(sites))
             reasons |= dict.fromkeys(sites, "did not answer in time")
             replies = []
             for reply, waited_s in window.replies(request, sites):

@@ -24,25 +24,25 @@ from fl import __version__, analyses
 from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
-from fl.analyses import _cells, _coverage, _exclusions, _incomplete
-from fl.analyses._errors import TermError, _naming
-from fl.analyses._omission import Omission
-from fl.analyses._study import Study
+from fl.analyses import controlled_cells, coverage, exclusions, incomplete
 from fl.analyses.base import check_run_file
+from fl.analyses.errors import TermError, _naming
+from fl.analyses.omissions import Omission
 from fl.analyses.query import AnalysisQuery, _fields
+from fl.analyses.study import Study
 from fl.arrays import Arrays
 from fl.config import load, to_dict
-from fl.data import _logarithms, _row_rule
+from fl.data import logarithms, row_rule
 from fl.errors import FLError, RunError
 from fl.journal import checkpoint, events, spool, upgrade
 from fl.protocol.contributors import FEW_SITES
 from fl.protocol.operations import OUTPUT_CONTROL
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
-from fl.system._formatting import join_names, one_line
 from fl.system.files import write_atomic
+from fl.system.formatting import join_names, one_line
 from fl.tasks import registry
-from fl.workflows import _withheld
+from fl.workflows import withheld
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner
 from fl.workflows.queries import SingleQuery
@@ -88,20 +88,20 @@ class FitAnalysis(Workflow[_Progress]):
     def __post_init__(self) -> None:
         self._by_term = bool(self.analysis._nullable())
 
-    def start(self) -> _Progress:  # noqa: D102
+    def start(self) -> _Progress:
         with _analysis_errors(self.analysis):
             generator = self.analysis.workflow(self.options)
             if not isinstance(step := next(generator, None), analyses.Step):
                 raise TypeError("workflow must yield at least one Step")
         return _Progress(generator, step)
 
-    def next(self, state: _Progress) -> Step | Result:  # noqa: D102
+    def next(self, state: _Progress) -> Step | Result:
         with _analysis_errors(self.analysis):
             if isinstance(state.pending, analyses.Step):
                 return Step(self._query(state), arrays=state.pending.arrays)
             found, self.model = json.loads(json.dumps(state.pending.to_dict())), state.pending.model
         if self.model and self._by_term:
-            self.model = dict(sorted({**self.model, _row_rule.TENSOR: np.ones(1, np.float32)}.items()))
+            self.model = dict(sorted({**self.model, row_rule.TENSOR: np.ones(1, np.float32)}.items()))
         found["tables"] |= self._tables
         found["notes"] += self._site_notes
         assert state.first
@@ -109,7 +109,7 @@ class FitAnalysis(Workflow[_Progress]):
         counts = {"rows": identity["rows"], "rows_dropped": identity["dropped"], "sums": state.number - 1}
         return Result(found | counts, first)
 
-    def absorb(self, state: _Progress, total: Sum) -> _Progress:  # noqa: D102
+    def absorb(self, state: _Progress, total: Sum) -> _Progress:
         assert isinstance(state.pending, analyses.Step)
         _check_contributors(total)
         query = self._query(state)
@@ -124,22 +124,22 @@ class FitAnalysis(Workflow[_Progress]):
         with _analysis_errors(self.analysis):
             fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
             decoded = query.total(fields, total.vector_P, len(total.survivors))
-            if _coverage.FIELD in decoded.values:
+            if coverage.FIELD in decoded.values:
                 self._report_coverage(decoded)
-            if _cells.CELLS in decoded.values:
-                cells, people = self.analysis._cells(), decoded[_cells.CELLS]
-                _cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
-            if _incomplete.FIELD in decoded.values:
-                _incomplete.check(self.analysis._gaps(), decoded[_incomplete.FIELD], self.options.min_cell)
-            if _exclusions.FIELD in decoded.values:
-                self._tables["exclusions"] = _exclusions.table(self.analysis, decoded, self.options.min_cell)
+            if controlled_cells.CELLS in decoded.values:
+                cells, people = self.analysis._cells(), decoded[controlled_cells.CELLS]
+                controlled_cells.check(cells, people, self.options.min_cell, checks_recoded=self._checks_recoded)
+            if incomplete.FIELD in decoded.values:
+                incomplete.check(self.analysis._gaps(), decoded[incomplete.FIELD], self.options.min_cell)
+            if exclusions.FIELD in decoded.values:
+                self._tables["exclusions"] = exclusions.table(self.analysis, decoded, self.options.min_cell)
             pending = _advance(state.generator, decoded, query.step)
         return _Progress(state.generator, pending, state.number + 1, (first, identity))
 
     def _report_coverage(self, total: analyses.Total) -> None:
-        self._site_notes = tuple(_coverage.notes(self.analysis, total))
+        self._site_notes = tuple(coverage.notes(self.analysis, total))
         if self._warn:
-            for warning in _coverage.warnings(self.analysis, total):
+            for warning in coverage.warnings(self.analysis, total):
                 self._warn(warning)
 
     def _query(self, state: _Progress) -> AnalysisQuery:
@@ -323,7 +323,7 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     workflow = FitAnalysis(task, fit_options, fit)
     workflow._warn = exchange.warn
     if config.privacy:
-        for warning in _logarithms.warnings(task._criteria()):  # the warnings of a private run stay at its sites
+        for warning in logarithms.warnings(task._criteria()):  # the warnings of a private run stay at its sites
             exchange.warn(warning)
         total = runner.fit(SingleQuery(Step(task.private_query()))).basis
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
@@ -374,8 +374,8 @@ def _fit_with_output_control(
             "sites": sorted(check.site for check in checks),
         }
         if isinstance(workflow.analysis, Study):
-            omission = _withheld.agree(workflow.analysis, checks, is_masked=is_masked)
-            for warning in _withheld.warnings(workflow.analysis, omission):
+            omission = withheld.agree(workflow.analysis, checks, is_masked=is_masked)
+            for warning in withheld.warnings(workflow.analysis, omission):
                 exchange.warn(warning)
             if omission.columns:
                 stored["omission"] = to_dict(omission)

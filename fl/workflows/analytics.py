@@ -27,13 +27,13 @@ from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
 from fl.causes import Cause
 from fl.config import load, share_or_count, to_dict
-from fl.config._fields import field_values
-from fl.config._task_specs import spec_of
+from fl.config.fields import field_values
+from fl.config.task_specs import spec_of
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
-from fl.metrics._estimates import Intervals
+from fl.metrics.estimates import Intervals
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.tags import Tag, with_tag
 from fl.queries import Evaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
@@ -43,15 +43,15 @@ from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
 from fl.system.files import write_atomic
 from fl.system.text import counted
-from fl.tasks.builtin import _filter
+from fl.tasks.builtin import row_filter
 from fl.tasks.data.survey import Column
 from fl.tasks.registry import comparison
-from fl.tasks.weights import _adapters
+from fl.tasks.weights import adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
-from fl.workflows import _intervals, class_counts, complete_model, corrected_auroc, earlier_scaling, standardisation
-from fl.workflows._retry import CohortPolicy
+from fl.workflows import class_counts, complete_model, corrected_auroc, earlier_scaling, interval_step, standardisation
 from fl.workflows.all_sites import AllSitesRunner
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
+from fl.workflows.retry import CohortPolicy
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
 if TYPE_CHECKING:
@@ -315,7 +315,7 @@ class Analytics:
         self._personalised = personalised
         self._common_rows: dict[Path, dict[str, Any]] = {}
         """For each compared model, the override that restricts it to the rows that the other model also held out."""
-        self._evaluated: list[_intervals.Evaluated] = []
+        self._evaluated: list[interval_step.Evaluated] = []
         """The models of the last comparison."""
         if personalised:
             self.aggregator.label = "personalised"
@@ -410,7 +410,7 @@ class Analytics:
             return self.run(SingleQuery(Step(noised)), answers).value
         query = Statistics(columns=self.agree_on_columns(answers))
         if any(report.get("criteria") for report in answers.ready.values()):  # not a custom option of the same name
-            criteria = tuple(map(str, _filter.criteria(self._config.task.get("filter"))))
+            criteria = tuple(map(str, row_filter.criteria(self._config.task.get("filter"))))
             query = dataclasses.replace(query, criteria=criteria or None)
         description = self.run(Describe(query, self._config.round.attempts), answers).value
         return suppression.mark(description, answers.min_cells(), len(answers.sites))
@@ -528,9 +528,9 @@ class Analytics:
 
     def _estimate_intervals(self, sites: Sequence[str], *, is_paired: bool) -> Intervals:
         """Return the intervals of the last comparison, which these sites have answered."""
-        if refusal := _intervals.check_sites(self.aggregator, sites):
+        if refusal := interval_step.check_sites(self.aggregator, sites):
             return Intervals(cause=refusal)
-        return _intervals.estimate(self.aggregator, self._evaluated, sites, self._prepare_model, is_paired=is_paired)
+        return interval_step.estimate(self.aggregator, self._evaluated, sites, self._prepare_model, is_paired=is_paired)
 
     def _task_of(self, file: Path) -> dict[str, Any]:
         return comparison.with_overrides(self._config.task, self._overrides(file))
@@ -617,7 +617,7 @@ class Analytics:
                 if local := local_names(dict(model.layout.entries)):
                     error = IncompleteModelError(local, "evaluated")
                     raise RunError(error.message, hint=error.hint)
-                _adapters.check_table(self._task_of(file), model)
+                adapters.check_table(self._task_of(file), model)
                 trained = data_checks.method_of(model)
                 method = self._split_for(trained)
                 if data_checks.may_overlap(trained, method):
@@ -643,10 +643,10 @@ class Analytics:
         return own if data_checks.may_overlap(trained, common) else common
 
 
-def _first_passes(files: Sequence[Path], found: Mapping[str, Any]) -> list[_intervals.Evaluated]:
+def _first_passes(files: Sequence[Path], found: Mapping[str, Any]) -> list[interval_step.Evaluated]:
     """Return each model's part of the result of ``EvaluateModels``."""
     return [
-        _intervals.Evaluated(file=file, result=model, **field_values(sums))
+        interval_step.Evaluated(file=file, result=model, **field_values(sums))
         for file, model, sums in zip(files, found["models"], found["pooled"], strict=True)
     ]
 

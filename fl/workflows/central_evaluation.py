@@ -13,7 +13,7 @@ from typing import Any
 
 from fl import disclosure
 from fl.arrays import Arrays
-from fl.config._task_specs import spec_of
+from fl.config.task_specs import spec_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, FLError, RunError
 from fl.metrics import pooled
@@ -23,9 +23,9 @@ from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.tasks import registry
 from fl.tasks.base import Task
-from fl.tasks.data._loading import loaders
-from fl.tasks.interface._trainer import Feature
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.data.loading import loaders
+from fl.tasks.interface.trainer import Feature
+from fl.tasks.trainer.selection import trainer_of
 from fl.workflows.training import CentreEvaluation
 
 log = logging.getLogger(__name__)

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from fl.aggregation.aggregator import Aggregator, MetricSum
 from fl.aggregation.exchange import Exchange
-from fl.config._project.script import is_script
 from fl.errors import RunError
 from fl.journal import events
 from fl.metrics import pooled
+from fl.projects.script import is_script
 from fl.protocol import metric_parts
 from fl.protocol.operations import CountClasses
 from fl.protocol.tags import Tag, has_tag

@@ -16,16 +16,16 @@ from pathlib import Path
 
 import numpy as np
 
-from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
 from fl.errors import JournalError
 from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal
 from fl.protocol.operations import FetchBase
 from fl.protocol.port import Reply
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory
+from fl.system.files.file_errors import writing
 from fl.tasks.weights.frozen import FrozenBase, base_of
 
 log = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """Centralised evaluation of an uploaded task, and the files in which the scheduler grants access to uploaded code.
 
-Each evaluation is one confined process (``fl.system.confinement``), which receives the code, the configuration and the
-model, and returns JSON. The ServerApp validates that JSON like a site's reply.
+Each evaluation is one confined process (``fl.system.confinement.centre_confinement``), which receives the code, the
+configuration and the model, and returns JSON. The ServerApp validates that JSON like a site's reply.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ from pathlib import Path
 from typing import Any
 
 from fl.arrays import Arrays
-from fl.config import load, plugins, to_dict
-from fl.config._project import manifest
+from fl.config import load, to_dict
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, JournalError, ProcessError, RunError
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES, RISK_GROUPS, Tables
+from fl.projects import manifest, plugins
 from fl.runfile import RunConfig, options
-from fl.system import confinement, state_directory
-from fl.system._confined import stdlib
-from fl.system.files import write_atomic
+from fl.system.confinement import centre_confinement, stdlib
+from fl.system.files import state_directory, write_atomic
 from fl.tasks import registry
 from fl.workflows import central_evaluation
 from fl.workflows.central_evaluation import PRIVATE_LOG
@@ -137,7 +136,7 @@ class ConfinedEvaluator:
         request = dataclasses.replace(self._request, arrays=arrays)
         try:
             reply = json.loads(
-                confinement.call(
+                centre_confinement.call(
                     f"{__name__}:_evaluate",
                     request,
                     readable=self._readable,

@@ -15,8 +15,8 @@ from fl.errors import RunError
 from fl.metrics import APPROXIMATE_AUROC, merged_bins, pooled
 from fl.queries.placements import MeanPlacements
 from fl.queries.suppression import _HISTOGRAM
-from fl.workflows import _intervals
-from fl.workflows._intervals import Evaluated
+from fl.workflows import interval_step
+from fl.workflows.interval_step import Evaluated
 from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Step
 
@@ -62,13 +62,13 @@ def correct(
 
 
 def _ask(aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare: Callable[[Path], str]) -> float:
-    if refusal := _intervals.check_sites(aggregator, sites):
+    if refusal := interval_step.check_sites(aggregator, sites):
         raise RunError(refusal)
     histograms = {name: count for name, count in model.totals.items() if _HISTOGRAM.fullmatch(name)}
     query = MeanPlacements(model=prepare(model.file), totals=histograms, score_edges=model.score_edges)
     name = f"corrected auroc {query.model[:8]}"
-    result = _intervals.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites)
+    result = interval_step.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites)
     found = result.value
     if found["rows"] != model.result["rows"] or result.basis.absent:
-        raise RunError(_intervals.DATA_CHANGED)
+        raise RunError(interval_step.DATA_CHANGED)
     return float(found["auroc"])

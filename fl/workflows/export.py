@@ -12,23 +12,23 @@ from typing import TYPE_CHECKING, Any
 from fl.aggregation import ancestry
 from fl.analyses import Analysis
 from fl.arrays import ArrayFile, Arrays
-from fl.config._project.script import is_script
-from fl.config._task_specs import ANALYSES
+from fl.config.task_specs import ANALYSES
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
 from fl.privacy.guarantee import Guarantee
+from fl.projects.script import is_script
 from fl.runfile import RunConfig
 from fl.runfile import options as task_options
-from fl.runfile._tables import respelled
-from fl.system.digests import is_intact
-from fl.system.extras import require
+from fl.runfile.raw_tables import respelled
 from fl.system.files import check_exists
+from fl.system.files.digests import is_intact
+from fl.system.installation.extras import require
 from fl.tasks import Task, registry
 from fl.tasks.export.serving import ServingModule
-from fl.tasks.weights._sent_base.local import with_local_base
 from fl.tasks.weights.frozen import check_complete
+from fl.tasks.weights.sent_base.local import with_local_base
 from fl.workflows import standardisation
 
 if TYPE_CHECKING:

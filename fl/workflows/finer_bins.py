@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Sequence
 
 from fl import seeding
-from fl.aggregation import _history
-from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
+from fl.aggregation.waiting import site_times
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import ArrayFile
 from fl.journal import checkpoint
 from fl.journal.participation import NO_REPLY
@@ -40,7 +40,7 @@ def resolve(exchange: Exchange, config: RunConfig, number: int, first: Combined,
         with ArrayFile(checkpoint.model_path(exchange.journal.directory, number)) as model:
             exchange.sites.ask(sites, request, model)
         deadline_s = evaluation.opened.deadline_s
-        window = ReplyWindow(exchange, deadline_s, history_of=_history.of_evaluation, needed=len(sites))
+        window = ReplyWindow(exchange, deadline_s, history_of=site_times.of_evaluation, needed=len(sites))
         for reply, waited_s in window.replies(request, sites, needs_all=not is_awaited):
             if reply.failure is None:
                 replies[reply.site] = reply

@@ -19,12 +19,12 @@ from fl.causes import Cause
 from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
-from fl.protocol._room import OFFLINE
 from fl.protocol.operations import CheckData
+from fl.protocol.pod_room import OFFLINE
 from fl.protocol.port import Reply
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
-from fl.workflows._retry import CohortPolicy
+from fl.workflows.retry import CohortPolicy
 from fl.workflows.workflow import Result, Runner, State, Step, Workflow
 
 log = logging.getLogger(__name__)

@@ -26,12 +26,13 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import _limits, cohort
-from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation import cohort
 from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.private import SET_MODEL, UNPROTECTED_MODEL
 from fl.aggregation.transport import list_reasons
+from fl.aggregation.waiting import time_limits
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
 from fl.causes import Cause
 from fl.config import share_or_count
@@ -43,13 +44,13 @@ from fl.protocol.operations import DescribeModel, Initialise, Operation, SendIde
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.system.text import counted
-from fl.tasks.weights import _sent_base
+from fl.tasks.weights import sent_base
 from fl.tasks.weights.frozen import FrozenBase, base_of, local_names
 from fl.tasks.weights.outline import Outline, without_digest
 from fl.workflows import complete_model
-from fl.workflows._retry import CohortPolicy
+from fl.workflows.retry import CohortPolicy
 from fl.workflows.workflow import Runner
 
 if TYPE_CHECKING:
@@ -174,7 +175,7 @@ class InitialModel:
     def _is_compared(self) -> bool:
         """Whether the sites compare their models under masks. A built-in task's base may be part of a dataset."""
         task = self._config.task
-        has_own_base = bool(task.get("base")) and not _sent_base.digest_of(task)
+        has_own_base = bool(task.get("base")) and not sent_base.digest_of(task)
         return bool(self._aggregator.masking) and (self._is_custom or (has_own_base and not self._protects))
 
     @property
@@ -186,7 +187,7 @@ class InitialModel:
 
     @property
     def _deadline_s(self) -> float:
-        return _limits.untimed_deadline_s(self._config.round)
+        return time_limits.untimed_deadline_s(self._config.round)
 
     def _from_one_site(self, store: Store, send_frozen: bool) -> Created:
         """With a frozen base, ask until two sites agree, so that a damaged base cannot exclude all other sites."""

@@ -88,15 +88,15 @@ class SecureMode(Mode):
 
     evaluates_separately, evaluates_last_model = False, True
 
-    def collector(self, strategy: BlockAggregator) -> Collector:  # noqa: D102
+    def collector(self, strategy: BlockAggregator) -> Collector:
         from fl.aggregation.secure import SecureCollector  # imports cryptography
 
         return SecureCollector(self.exchange, strategy, self.config, self.credentials)
 
-    def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:  # noqa: D102
+    def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:
         self.exchange.await_window_overlap(number, deadline_s, left_out)
 
-    def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:  # noqa: D102
+    def equal_time(self, before: Iterable[RoundState], sites: Collection[str]) -> dict[str, Any]:
         return {"effort": cohort.equal_effort(before, sites)}
 
 
@@ -105,7 +105,7 @@ class PrivateMode(Mode):
 
     evaluates_separately, evaluates_last_model = False, False
 
-    def charge(self, opened: events.RoundOpened) -> None:  # noqa: D102
+    def charge(self, opened: events.RoundOpened) -> None:
         assert self.terms
         self.journal.append(private.charge_event(self.terms, self.journal.state, opened))
 
@@ -132,7 +132,7 @@ class PrivateMode(Mode):
             record(number - 1, "sites", sum(examples for examples, _ in replies), sites, metrics, undefined)
         return {"epsilon": private.epsilon_so_far(self.terms, state, number)}
 
-    def header(self, number: int) -> dict[str, str]:  # noqa: D102
+    def header(self, number: int) -> dict[str, str]:
         state = self.journal.state
         assert self.terms
         assert state.initialised
@@ -151,7 +151,7 @@ class PrivateMode(Mode):
         for warning in private_evaluation.warnings(self.config, at_sites, at_centre):
             self.exchange.warn(warning)
 
-    def budget_error(self) -> BudgetError | None:  # noqa: D102
+    def budget_error(self) -> BudgetError | None:
         done, rounds = self.journal.state.committed_rounds, self.config.run.rounds
         failed = self.journal.state.round(done + 1).failed.values() if 0 < done < rounds else ()
         reason = next((failure.reason for failure in failed if failure.code == private_sum.BUDGET_SPENT), None)

@@ -22,13 +22,13 @@ class SingleQuery(Workflow[Sum | None]):
 
     step: Step
 
-    def start(self) -> Sum | None:  # noqa: D102
+    def start(self) -> Sum | None:
         return None
 
-    def next(self, state: Sum | None) -> Step | Result:  # noqa: D102
+    def next(self, state: Sum | None) -> Step | Result:
         return Result(_read(self.step.query, state), state) if state else self.step
 
-    def absorb(self, state: Sum | None, total: Sum) -> Sum | None:  # noqa: D102
+    def absorb(self, state: Sum | None, total: Sum) -> Sum | None:
         return total
 
 
@@ -55,10 +55,10 @@ class Describe(Workflow[_Passes]):
     query: Statistics
     attempts: int
 
-    def start(self) -> _Passes:  # noqa: D102
+    def start(self) -> _Passes:
         return _Passes(self.query)
 
-    def next(self, state: _Passes) -> Step | Result:  # noqa: D102
+    def next(self, state: _Passes) -> Step | Result:
         if state.pending:
             return Step(state.pending)
         assert state.first
@@ -66,7 +66,7 @@ class Describe(Workflow[_Passes]):
         omitted = f"the second pass for quantiles failed ({state.cause}); repeat the query"
         return Result(description.as_dict(omitted) if state.cause else description.as_dict(), first)
 
-    def absorb(self, state: _Passes, total: Sum) -> _Passes:  # noqa: D102
+    def absorb(self, state: _Passes, total: Sum) -> _Passes:
         if not (state.first and isinstance(state.pending, Refinement)):
             description = self.query.decode(total.vector_P, total.absent)
             return _Passes(self.query.refinement(description), (total, description), state.failures)
@@ -78,7 +78,7 @@ class Describe(Workflow[_Passes]):
         failures = state.failures + 1
         return _Passes(self.query if failures < self.attempts else None, state.first, failures, cause)
 
-    def recover(self, state: _Passes, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Passes:  # noqa: D102
+    def recover(self, state: _Passes, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Passes:
         if not state.first:
             raise error
         return _Passes(None, state.first, cause=_first_dropout(state.first[0], excluded) or error.message)
@@ -123,10 +123,10 @@ class EvaluateModels(Workflow[_Evaluations]):
     files: Sequence[Path]
     prepare: Callable[[Path], Query]
 
-    def start(self) -> _Evaluations:  # noqa: D102
+    def start(self) -> _Evaluations:
         return _Evaluations()
 
-    def next(self, state: _Evaluations) -> Step | Result:  # noqa: D102
+    def next(self, state: _Evaluations) -> Step | Result:
         if state.finer:
             return Step(state.finer, self.files[len(state.models) - 1])
         if state.last and len(state.models) == len(self.files):
@@ -135,7 +135,7 @@ class EvaluateModels(Workflow[_Evaluations]):
         state.query = self.prepare(file)
         return Step(state.query, file)
 
-    def absorb(self, state: _Evaluations, total: Sum) -> _Evaluations:  # noqa: D102
+    def absorb(self, state: _Evaluations, total: Sum) -> _Evaluations:
         if state.finer:
             return _with_finer_pass(state, total)
         if state.models and state.last and total.survivors != state.last.survivors:
@@ -150,7 +150,7 @@ class EvaluateModels(Workflow[_Evaluations]):
         finer = _finer_pass(query, pooled.sums) if ranking.is_unresolved(model.get("undefined", {})) else None
         return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled], finer=finer)
 
-    def recover(self, state: _Evaluations, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Evaluations:  # noqa: D102
+    def recover(self, state: _Evaluations, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Evaluations:
         if not state.finer:
             raise error
         return dataclasses.replace(state, finer=None)

@@ -12,7 +12,7 @@ selected once per run, as a ``fl.workflows.modes.Mode``.
 
 Each method first checks the journal for work that is already done. After a crash the run therefore resumes at the
 exact point, and only requests the replies that it does not have. Every wait is bounded: by the deadlines of
-``fl.aggregation._reply_window``, and by the limits of ``fl.runfile._timeouts`` if there are too few sites.
+``fl.aggregation.waiting.reply_window``, and by the limits of ``fl.runfile.timeouts`` if there are too few sites.
 
 Invariants: an event's files are on disk before the event; the model does not depend on the order of replies; no single
 site's reply or failure ends a round. Only the final figures wait for every site; see ``fl.workflows.all_sites``.
@@ -31,19 +31,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.aggregation import _history, ancestry, cohort, content_split, data_checks, masked_metrics
-from fl.aggregation._outages import is_interruption
-from fl.aggregation._reply_window import BUSY, ReplyWindow
+from fl.aggregation import ancestry, cohort, content_split, data_checks, masked_metrics
 from fl.aggregation.exchange import Window
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.plain import PlainCollector
 from fl.aggregation.variables import Broadcast, check_variables
+from fl.aggregation.waiting import site_times
+from fl.aggregation.waiting.outages import is_interruption
+from fl.aggregation.waiting.reply_window import BUSY, ReplyWindow
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.causes import DECLINED, Cause
 from fl.config import load, share_or_count, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import RunError, TooFewSitesError
-from fl.journal import _live, checkpoint, events, spool
+from fl.journal import checkpoint, events, live, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
@@ -52,36 +53,36 @@ from fl.journal.state import EvaluationState, RoundState
 from fl.metrics import _PERSONALISED, combining, direction_of, ranking, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
-from fl.protocol import _time_parts
-from fl.protocol._activity import ReportsActivity
+from fl.protocol import time_parts
+from fl.protocol.activity import ReportsActivity
 from fl.protocol.operations import Evaluate
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
-from fl.tasks.weights import _adapters, integer_header
+from fl.tasks.weights import adapters, integer_header
 from fl.tasks.weights.frozen import base_of, local_names
 from fl.workflows import (
-    _early_stopping,
-    _evidence,
-    _head_start,
-    _weight_cap,
     analytics,
     class_counts,
     complete_model,
+    early_stopping,
+    evidence,
     finer_bins,
-    kept_models,
+    head_start,
     personalisation,
     progress_checks,
+    retained_models,
     standardisation,
+    weight_cap,
 )
-from fl.workflows._engine import BaseEngine
-from fl.workflows._engine import CentreEvaluation as CentreEvaluation
-from fl.workflows._retry import CohortPolicy, give_up_at_once
-from fl.workflows._value_checks import ValueChecks
 from fl.workflows.all_sites import AllSites, awaited_sites
+from fl.workflows.engine import BaseEngine
+from fl.workflows.engine import CentreEvaluation as CentreEvaluation
 from fl.workflows.initial_model import Created, InitialModel
 from fl.workflows.modes import mode_for
+from fl.workflows.retry import CohortPolicy, give_up_at_once
+from fl.workflows.value_checks import ValueChecks
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -105,7 +106,7 @@ class Engine(BaseEngine):
         credentials: Credentials | None = None,
     ) -> None:
         if not config.kind.has_rounds:
-            raise ValueError("this engine only trains; fl.workflows._kinds.engine_for chooses that of another kind")
+            raise ValueError("this engine only trains; fl.workflows.kinds.engine_for chooses that of another kind")
         check_variables(strategy, config)
         super().__init__(journal, config, sites, strategy, evaluate_centre=evaluate_centre, credentials=credentials)
         self.mode = mode_for(self.exchange, config, credentials)
@@ -140,8 +141,8 @@ class Engine(BaseEngine):
         if personalisation.is_pending(self.config, self.state):
             personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
         self._complete_kept_models()
-        if _evidence.is_pending(self.config, self.state):
-            _evidence.run(self.exchange, self.config, self.credentials)
+        if evidence.is_pending(self.config, self.state):
+            evidence.run(self.exchange, self.config, self.credentials)
 
     def _await_reconnection(self) -> None:
         """Keep a resumed attempt or evaluation from omitting the sites that have not found a restored centre yet."""
@@ -156,13 +157,13 @@ class Engine(BaseEngine):
             self.exchange.await_reconnection(f"round {number}", self._last_survivors(number))
 
     def _complete_kept_models(self) -> None:
-        kept_models.warn_about_best_by(self.exchange, self.config)
+        retained_models.warn_about_best_by(self.exchange, self.config)
         for number in dict.fromkeys(filter(None, (self.state.committed_rounds, self._best_to_keep()))):
             sites: Collection[str] = self.state.evaluating_sites(number)
             following = self.state.rounds.get(number + 1)
             if following and following.sum and not following.sum.evaluation_rows:  # a query evaluated this model
                 sites = self._evaluation_cohort(number)
-            kept_models.complete(self.exchange, self.config, self.credentials, number, sorted(sites))
+            retained_models.complete(self.exchange, self.config, self.credentials, number, sorted(sites))
 
     @property
     def _last_round(self) -> int:
@@ -170,7 +171,7 @@ class Engine(BaseEngine):
 
     def _stop_if_exhausted(self, number: int) -> None:
         """Make this round the last if ``evaluation.patience`` has run out, and evaluate it as such."""
-        if self.state.stopped is None and (event := _early_stopping.decide(self.config, self.state)):
+        if self.state.stopped is None and (event := early_stopping.decide(self.config, self.state)):
             self.journal.append(event)
             log.info("stopping early after round %d", number)
             self._evaluate(number)
@@ -300,7 +301,7 @@ class Engine(BaseEngine):
         if self.config.run.initial_model:
             initial = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
             with initial.file:
-                _adapters.check_table(self.config.task, initial.file)
+                adapters.check_table(self.config.task, initial.file)
                 arrays = complete_model.trained_arrays(initial.file) or initial
                 must_rehearse = self.terms and ":" in self.config.task["name"]  # whether it can train privately
                 if must_rehearse or self.config.personalisation or local_names(arrays):
@@ -331,7 +332,7 @@ class Engine(BaseEngine):
         self.journal.append(event)
 
     def _choose_weight_cap(self) -> int:
-        return _weight_cap.choose(self.exchange, self.config, self.credentials)
+        return weight_cap.choose(self.exchange, self.config, self.credentials)
 
     @functools.cached_property
     def _initial_guarantee(self) -> Guarantee | None:
@@ -342,7 +343,7 @@ class Engine(BaseEngine):
 
     def _spool_model(self, path: Path, arrays: Arrays, integers: object) -> tuple[Layout, str]:
         header = standardisation.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
-        header |= _adapters.as_header(self.config.task, Layout.of(arrays))
+        header |= adapters.as_header(self.config.task, Layout.of(arrays))
         header |= content_split.as_header(self.config.task, is_by_content=self.exchange.splits_by_content)
         header |= integer_header.as_header(integers)
         header |= ancestry.as_header(self._initial_guarantee)
@@ -432,7 +433,7 @@ class Engine(BaseEngine):
 
     def _would_fail_again(self, entry: RoundState, opened: events.RoundOpened) -> bool:
         """Return whether another attempt needs overdue sites, or would only repeat a simulated task's exception."""
-        overdue = {site for site, failure in entry.failed.items() if failure.code == _history.OVERDUE}
+        overdue = {site for site, failure in entry.failed.items() if failure.code == site_times.OVERDUE}
         needs_overdue_sites = bool(overdue) and opened.online - len(overdue) < opened.quorum
         return needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile()
 
@@ -440,7 +441,7 @@ class Engine(BaseEngine):
         self, entry: RoundState, opened: events.RoundOpened, answered: int, stage: str
     ) -> TooFewSitesError:
         """Return the error of a round whose last attempt has missed its quorum."""
-        details = f" ({_live.STAGE_NAMES[stage]})" if stage else ""
+        details = f" ({live.STAGE_NAMES[stage]})" if stage else ""
         if entry.failed:
             first_site = min(entry.failed)
             details += f"; {first_site}: {entry.failed[first_site].reason}"
@@ -455,7 +456,7 @@ class Engine(BaseEngine):
     def _failure_hint(self, entry: RoundState) -> str:
         """Name the setting that ended a round's last attempt, if it ran out of time. A resumed run would keep it."""
         key = "round.deadline_max_s" if self.config.round.deadline_s == "auto" else "round.deadline_s"
-        if any(failure.code in (_history.OVERDUE, BUSY) for failure in entry.failed.values()):
+        if any(failure.code in (site_times.OVERDUE, BUSY) for failure in entry.failed.values()):
             return f"start a new run with a higher {key}, or with less work in each round; after a hang, fl run resume"
         hint = "fl run report shows each site's reason; fix it, then fl run resume"
         return hint if entry.failed else f"{hint}; if the sites need more time, start a new run with a higher {key}"
@@ -648,7 +649,7 @@ class Engine(BaseEngine):
         needed = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort)) - len(evaluation.landed)
         needed = max(needed, len(set(self._awaited_evaluators(number)).intersection(sites)))
         common_s = evaluation.opened.deadline_s
-        window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
+        window = ReplyWindow(self.exchange, common_s, history_of=site_times.of_evaluation, needed=needed)
         with self._allow_head_start(request) as on_poll:
             for reply, _ in window.replies(request, set(sites), on_poll=on_poll):
                 waited_s = round(self.journal.clock.monotonic() - asked_at, 3)
@@ -705,7 +706,7 @@ class Engine(BaseEngine):
         if self._sites_evaluate and is_answered and (is_first_failure or not is_sample):
             progress_checks.check_empty_evaluation(self.config, self.state, number, failures)
 
-    def _allow_head_start(self, evaluation: Request) -> contextlib.AbstractContextManager[_head_start.OnPoll]:
+    def _allow_head_start(self, evaluation: Request) -> contextlib.AbstractContextManager[head_start.OnPoll]:
         def open_round(online: Sequence[str]) -> events.RoundOpened:
             self._prune()  # so that the disk does not hold the updates of two rounds
             return self._open_attempt(evaluation.round + 1, online)
@@ -714,7 +715,7 @@ class Engine(BaseEngine):
         evaluates_at_centre = self._due(self.config.evaluation.centre_every, evaluation.round)
         if evaluates_at_centre or not isinstance(self.collect, PlainCollector):
             return contextlib.nullcontext(lambda waiting: None)
-        return _head_start.during_evaluation(self.collect, self.config, evaluation, open_round)
+        return head_start.during_evaluation(self.collect, self.config, evaluation, open_round)
 
     def _free_stragglers(self, number: int) -> None:
         """Withdraw the last round's open requests, whose updates no round can use."""
@@ -735,7 +736,7 @@ class Engine(BaseEngine):
         opened = self.state.round(number).opened[-1]
         num_evaluating = share_or_count(self.config.evaluation.cohort, opened.online)
         is_sampled = min(opened.wanted, num_evaluating) < opened.online
-        return is_sampled or _early_stopping.may_stop_next(self.config, self.state)
+        return is_sampled or early_stopping.may_stop_next(self.config, self.state)
 
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
@@ -799,7 +800,7 @@ class Engine(BaseEngine):
     def _store_evaluation(self, waited_s: float, reply: Reply) -> None:
         if reply.num_examples < 0 or (reply.num_examples == 0 and (reply.metrics or reply.sums)):
             raise spool.UnusableError("no_examples", f"evaluated on {reply.num_examples} examples")
-        times_s = _time_parts.checked(reply.report, [_time_parts.TRANSFER_S], waited_s)
+        times_s = time_parts.checked(reply.report, [time_parts.TRANSFER_S], waited_s)
         self.journal.defer(
             events.EvaluationLanded(
                 round=reply.request.round,
@@ -808,7 +809,7 @@ class Engine(BaseEngine):
                 metrics=dict(reply.metrics),
                 sums=dict(reply.sums),
                 waited_s=waited_s,
-                transfer_s=round(times_s.get(_time_parts.TRANSFER_S, 0.0), 3),
+                transfer_s=round(times_s.get(time_parts.TRANSFER_S, 0.0), 3),
             )
         )
 

@@ -27,7 +27,7 @@ from fl.journal.spool import SUMS
 from fl.queries import Query
 from fl.system.files import write_atomic
 from fl.workflows import complete_model
-from fl.workflows._retry import CohortPolicy
+from fl.workflows.retry import CohortPolicy
 
 State = TypeVar("State")
 T = TypeVar("T")

@@ -1,12 +1,12 @@
-"""Checks the base model that a submitted run sends; see ``fl.tasks.weights._sent_base``."""
+"""Checks the base model that a submitted run sends; see ``fl.tasks.weights.sent_base``."""
 
 from __future__ import annotations
 
 from fl.runfile import RunConfig
-from fl.system._file_errors import reading
-from fl.tasks.weights import _sent_base
-from fl.tasks.weights._sent_base import archive
-from fl.tasks.weights._sent_base.description import invalid
+from fl.system.files.file_errors import reading
+from fl.tasks.weights import sent_base
+from fl.tasks.weights.sent_base import archive
+from fl.tasks.weights.sent_base.description import invalid
 from server.home import Home
 from server.store import _uploaded_files
 
@@ -15,7 +15,7 @@ HINT = "submit the run file with fl run start, on the computer that has the base
 
 def check_base(home: Home, project: str, config: RunConfig) -> None:
     """Raise ``ConfigError`` unless the run's own project has uploaded the base, and it has only allowed files."""
-    digest = _sent_base.digest_of(config.task)
+    digest = sent_base.digest_of(config.task)
     if not digest:
         if config.run.send_base:
             raise invalid("was not uploaded, although run.send_base is true", HINT)

@@ -11,8 +11,8 @@ from fl.aggregation import data_checks
 from fl.arrays import ArrayFile
 from fl.console import human_bytes
 from fl.errors import ConfigError, InputError, JournalError, StorageError
-from fl.system import disk
-from fl.system.digests import file_digest
+from fl.system.files import disk
+from fl.system.files.digests import file_digest
 from fl.workflows import standardisation
 from server.actions import _artifact_parts
 from server.actions.authorisation import Permissions, RunAuthoriser, permissions_of, resolve, server_config

@@ -27,15 +27,15 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.config import plugins
 from fl.errors import ConfigError, RefusedError
 from fl.journal.app_run import FILES, REPLAY
 from fl.journal.checkpoint import MODEL
+from fl.projects import plugins
 from fl.runfile import RunConfig, options
 from fl.strategies.registry import STRATEGIES
-from fl.system import state_directory
+from fl.system.files import state_directory
 from fl.tasks import registry
-from fl.tasks.weights import _sent_base
+from fl.tasks.weights import sent_base
 from server.actions.path_settings import PathSetting, map_paths, setting_types
 from server.actions.users import person
 from server.home import Home
@@ -191,7 +191,7 @@ class RunAuthoriser:
         return True
 
     def _check(self, setting: PathSetting) -> str:
-        if setting.key == "task.base" and _sent_base.is_reference(setting.value):  # see ``_base_check``
+        if setting.key == "task.base" and sent_base.is_reference(setting.value):  # see ``_base_check``
             return setting.value
         path = resolve(self._home, setting.value)
         if path is None:

@@ -16,8 +16,8 @@ from typing import Any
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
-from fl._web import sealing
 from fl.errors import InputError
+from fl.web import sealing
 from server.settings._submission import check_idempotency_key
 from server.store import Store
 from server.store.tables import KeptAnswer, Run

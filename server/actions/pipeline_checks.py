@@ -11,17 +11,18 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl.config import located, uploads
-from fl.config._task_specs import spec_of
-from fl.data._formula import expanded, is_intercept_only
+from fl.config import located
+from fl.config.task_specs import spec_of
+from fl.data.formula import expanded, is_intercept_only
 from fl.errors import ConfigError
 from fl.metrics import pooled
+from fl.projects import uploads
 from fl.report.formatting import names
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
-from fl.tasks._user_code._outline import of_source
 from fl.tasks.registry import comparison
-from fl.tasks.registry._naming import not_deployable
+from fl.tasks.registry.naming import not_deployable
+from fl.tasks.user_code.outline import of_source
 from server.actions import _uploaded_files
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions

@@ -15,9 +15,10 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.config import names, uploads
-from fl.config._lines import is_one_line
+from fl.config import names
+from fl.config.lines import is_one_line
 from fl.errors import BusyError, ConfigError, InputError
+from fl.projects import uploads
 from server.actions import pipeline_checks
 from server.actions.context import ActionContext
 from server.actions.projects import check_not_archived

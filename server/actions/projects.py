@@ -6,7 +6,7 @@ import json
 
 from sqlalchemy.orm import Session
 
-from fl.config._lines import is_one_line
+from fl.config.lines import is_one_line
 from fl.errors import BusyError, ConfigError, InputError
 from server.actions.authorisation import server_config
 from server.actions.context import ActionContext

@@ -21,23 +21,22 @@ from sqlalchemy.orm import Session
 from fl.aggregation import data_checks, missing_state, private
 from fl.aggregation.cohort import min_sites_online
 from fl.arrays import ArrayFile
-from fl.config import plugins, uploads
-from fl.config._project import manifest
 from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import Journal, load_config
+from fl.projects import manifest, plugins, uploads
 from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
-from fl.runfile import RunConfig, _site_minimum
-from fl.runfile._effects import check_methods, check_strategy, with_resolved_overlap, with_task_directions
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system.files import write_atomic
-from fl.tasks._user_code._outline import of_source
-from fl.tasks.builtin import _filter
-from fl.tasks.registry._naming import not_deployable
+from fl.runfile import RunConfig
+from fl.runfile.ineffective_keys import check_methods, check_strategy, with_resolved_overlap, with_task_directions
+from fl.runfile.rules import site_minimum
+from fl.system.files import state_directory, write_atomic
+from fl.system.files.file_errors import writing
+from fl.tasks.builtin import row_filter
+from fl.tasks.registry.naming import not_deployable
+from fl.tasks.user_code.outline import of_source
 from fl.tasks.weights.frozen import check_complete
 from server import _submitting, journals
 from server.actions import _uploaded_files, final_steps
@@ -179,7 +178,7 @@ class RunActions:
         config = self._authorised(actor, project, self._with_moved_models(actor, config, beside))
         config = journals.validate_config(config, beside or self._context.home.path.resolve())
         if config.kind.has_rounds and ":" not in config.task["name"]:
-            _filter.refuse_network(config.task.get("filter"))
+            row_filter.refuse_network(config.task.get("filter"))
         _uploaded_files.check_model(self._context.home, config.run.initial_model)
         self._check_app_models(config)
         _check_models_are_complete(config)
@@ -210,12 +209,12 @@ class RunActions:
 
         A centre without any such site accepts the run, which waits for them, because no setting would let it start.
         """
-        _site_minimum.check_listed(config)
+        site_minimum.check_listed(config)
         if config.has_masked_sums and not config.round.sites:
             with self._context.store.read() as session:
                 enrolled = _selected_sites(session, config.run.dataset, project, ())
             if enrolled:
-                _site_minimum.check(config, len(enrolled), "enrol more sites")
+                site_minimum.check(config, len(enrolled), "enrol more sites")
 
     def submit_app(
         self,

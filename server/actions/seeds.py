@@ -10,7 +10,7 @@ import dataclasses
 import secrets
 
 from fl.runfile import RunConfig
-from fl.runfile._defaults import is_written
+from fl.runfile.marked_defaults import is_written
 
 SEED_BITS = 31
 """The seed is public. It fits every generator, and every reader of JSON."""

@@ -10,7 +10,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.link import report
-from fl.system._hangs import SHOWN_FOR_S
+from fl.system.processes.hangs import SHOWN_FOR_S
 from server import _hangs
 from server.home import Home
 from server.store.tables import Site

@@ -27,7 +27,7 @@ from sqlalchemy import case, func, select
 from sqlalchemy.orm import Session
 
 from fl import __version__
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.system.files import read_secret
 from server.api import _counters, _hang_metrics, pipeline_metrics, release_metrics
 from server.api.auth import address_of, bearer_of, current_user

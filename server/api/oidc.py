@@ -33,7 +33,7 @@ from joserfc.errors import JoseError
 from joserfc.jwk import JWKRegistry, KeySet
 
 from fl.errors import UnreachableError
-from fl.system import _proxies
+from fl.system.network import proxies
 from server.api.auth import address_of
 from server.api.context import Context, context_of
 from server.api.errors import SignInError
@@ -97,7 +97,7 @@ class Provider:
         self.config = config
         self._secret = config.secret()
         context = ssl.create_default_context(cafile=str(config.ca_file)) if config.ca_file else None
-        self._client = httpx.Client(timeout=TIMEOUT_S, transport=_proxies.Transport(context), follow_redirects=False)
+        self._client = httpx.Client(timeout=TIMEOUT_S, transport=proxies.Transport(context), follow_redirects=False)
         self._lock = threading.Lock()
         self._found: tuple[float, dict[str, Any]] | None = None
         self._keys: tuple[float, KeySet] | None = None

@@ -6,10 +6,10 @@ import re
 
 from starlette.types import Scope
 
-from fl._web import security
-from fl._web.security import MAX_BODY_BYTES as MAX_BODY_BYTES
-from fl._web.security import MIB as MIB
 from fl.serving.release import MAX_MODEL_BYTES
+from fl.web import security
+from fl.web.security import MAX_BODY_BYTES as MAX_BODY_BYTES
+from fl.web.security import MIB as MIB
 
 UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}
 """Limits of the routes that accept a Flower app bundle of up to 10 MiB, as Base64 and as binary data."""

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from fl.errors import ConfigError
-from fl.system import archives
-from fl.system._file_errors import reading, writing
+from fl.system.files import archives
+from fl.system.files.file_errors import reading, writing
 from server.home import Home
 from server.store import Store
 from server.store.database import REVISION

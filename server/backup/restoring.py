@@ -13,9 +13,9 @@ from sqlalchemy import select
 
 from fl.errors import ConfigError, JournalError
 from fl.journal import snapshot
-from fl.system._file_errors import writing
-from fl.system.archives import sync_tree
 from fl.system.files import storage_error, sync_directory, write_atomic
+from fl.system.files.archives import sync_tree
+from fl.system.files.file_errors import writing
 from server.backup.archive import METADATA, STORE, Listed, read, unpack
 from server.home import Home
 from server.store import Store, copying, releases

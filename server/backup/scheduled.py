@@ -24,10 +24,9 @@ from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, FLError, StorageError
 from fl.journal.event_log import EVENTS
-from fl.system import state_directory
-from fl.system._file_errors import writing
-from fl.system.disk import size_bytes
-from fl.system.files import Lock, sync_directory
+from fl.system.files import Lock, state_directory, sync_directory
+from fl.system.files.disk import size_bytes
+from fl.system.files.file_errors import writing
 from server.backup import archive, erasures
 from server.backup.archive import Journals, Listed
 from server.backup.erasures import KnownErasure

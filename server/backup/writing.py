@@ -30,9 +30,9 @@ from fl import __version__
 from fl.errors import BusyError, ConfigError, FLError, JournalError, StorageError
 from fl.journal import run_log, snapshot
 from fl.journal.event_log import load_state
-from fl.system._file_errors import writing
-from fl.system.archives import add_bytes, add_file, packing
 from fl.system.files import Lock, storage_error, sync_directory
+from fl.system.files.archives import add_bytes, add_file, packing
+from fl.system.files.file_errors import writing
 from server import run_logs
 from server.backup.archive import FORMAT, METADATA, STORE, Journals, Listed
 from server.home import Home

@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 
 from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
 from fl.protocol.api_handshake import Handshake
-from fl.system import _proxies
+from fl.system.network import proxies
 from server import views
 from server.client.errors import error_from_response, translated_errors
 
@@ -60,12 +60,12 @@ class Connection:
         self._ca = ca
         self._verify = verify
         self._has_proxy = bool(proxy)
-        if proxy and proxy != _proxies.ENVIRONMENT:
-            _proxies.parse(proxy, 'the proxy, unless it is "environment",')
+        if proxy and proxy != proxies.ENVIRONMENT:
+            proxies.parse(proxy, 'the proxy, unless it is "environment",')
         if proxy and transport is None:
-            trusts_environment = proxy == _proxies.ENVIRONMENT and ca is None
+            trusts_environment = proxy == proxies.ENVIRONMENT and ca is None
             context = None if trusts_environment else httpx.create_ssl_context(verify, trust_env=False)
-            transport = _proxies.Transport(context, proxy)
+            transport = proxies.Transport(context, proxy)
         self._http = httpx.Client(
             base_url=f"{self.url}/api/v1",
             verify=verify,
@@ -144,7 +144,7 @@ class Connection:
     def _ignores_proxy(self) -> bool:
         """Whether the environment names a proxy for this centre, but the connection is direct."""
         with contextlib.suppress(ConfigError):
-            return not self._has_proxy and _proxies.proxy_for(httpx.URL(self.url)) is not None
+            return not self._has_proxy and proxies.proxy_for(httpx.URL(self.url)) is not None
         return False
 
     def _reload_ca(self) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 from fl import console
 from fl.config.names import printable
 from fl.errors import ConfigError
-from fl.system._file_errors import reading
-from fl.system.digests import file_digest
+from fl.system.files.digests import file_digest
+from fl.system.files.file_errors import reading
 from server.client._connection import Connection
 from server.client._upload import Upload
 
@@ -63,7 +63,7 @@ class FileMethods(Connection):
 
 
 def _checked_size(file: Path) -> int:
-    from fl.tasks.weights._weight_files import is_pickle  # its package imports NumPy
+    from fl.tasks.weights.weight_files import is_pickle  # its package imports NumPy
 
     with reading(file, ConfigError):
         size_bytes = file.stat().st_size

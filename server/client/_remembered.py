@@ -7,10 +7,10 @@ from typing import TypeVar
 
 import httpx
 
+from fl.config.remembered_login import Login
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from fl.protocol import handshake
-from fl.system import _proxies
-from fl.system._login import Login
+from fl.system.network import proxies
 from server import views
 from server.client.client import Client
 
@@ -19,7 +19,7 @@ C = TypeVar("C", bound=Client)
 UNTRUSTED = "untrusted_certificate"
 
 
-class _Transport(_proxies.Transport):
+class _Transport(proxies.Transport):
     """Trusts the login's CAs, and explains the two ways in which a login stops working."""
 
     def __init__(self, login: Login) -> None:

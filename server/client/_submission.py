@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fl.config._project import manifest
+from fl.projects import manifest
 
 
 def as_written(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -15,9 +15,11 @@ def as_written(fields: Mapping[str, Any]) -> dict[str, Any]:
     """
     body = dict(fields)
     if isinstance(body.get("config"), Mapping):
-        from fl.runfile import _defaults  # its package imports NumPy
+        from fl.runfile import marked_defaults  # its package imports NumPy
 
-        body["config"] = _defaults.without_unwritten_seed(_defaults.without_unwritten_deadline(body["config"]))
+        body["config"] = marked_defaults.without_unwritten_seed(
+            marked_defaults.without_unwritten_deadline(body["config"])
+        )
     return body
 
 

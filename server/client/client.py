@@ -25,8 +25,8 @@ from urllib.parse import urlsplit
 import httpx
 
 from fl.errors import ConfigError, StorageError, UnreachableError
-from fl.system._loopback import is_loopback
 from fl.system.files import read_secret
+from fl.system.network.loopback import is_loopback
 from server import views
 from server.client._admin import AdminMethods
 from server.client._connection import TIMEOUT_S, segment

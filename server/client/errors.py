@@ -11,7 +11,7 @@ from pydantic import ValidationError
 import fl.errors
 from fl.console import human_bytes
 from fl.errors import BusyError, ConfigError, FLError, InputError, RefusedError, StorageError, UnreachableError
-from fl.system._error_details import (
+from fl.system.error_details import (
     RetryAfter,
     with_detail,
 )

@@ -1,4 +1,4 @@
-"""Uploads the base model of a run with ``run.send_base``; see ``fl.tasks.weights._sent_base``."""
+"""Uploads the base model of a run with ``run.send_base``; see ``fl.tasks.weights.sent_base``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import console
 from fl.config.names import printable
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -23,10 +23,10 @@ def with_uploaded_base(
     Raises:
         InputError: If the base cannot be packed, or the centre does not accept it.
     """
-    from fl.tasks.weights import _sent_base
-    from fl.tasks.weights._sent_base import local
+    from fl.tasks.weights import sent_base
+    from fl.tasks.weights.sent_base import local
 
-    if not tables.get("run", {}).get("send_base") or _sent_base.digest_of(tables["task"]):
+    if not tables.get("run", {}).get("send_base") or sent_base.digest_of(tables["task"]):
         return dict(tables)
     source = Path(local.with_source(tables["task"], Path.cwd())["base"])
     with local.packed(source) as (archive, description):
@@ -35,5 +35,5 @@ def with_uploaded_base(
         if source.is_dir() and (omitted := set(os.listdir(source)) - description.files.keys()):
             console.say(printable(f"note: not sent from task.base: {join_names(sorted(omitted), 10)}"))
         client.upload_file(archive, project=project, dry_run=dry_run, label="task.base")
-    reference = _sent_base.reference(description.digest, is_file=source.is_file())
+    reference = sent_base.reference(description.digest, is_file=source.is_file())
     return {**tables, "task": {**tables["task"], "base": reference}}

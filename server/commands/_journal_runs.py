@@ -13,7 +13,7 @@ from pathlib import Path
 from fl.errors import InputError
 from fl.journal.event_log import _SUBMITTING, EVENTS, load_config
 from fl.report.analysis import AnalysisResult
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 from server import journals
 from server.home import Home
 from server.scheduler.recover import adopt

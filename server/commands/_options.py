@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from fl.system import _login
+from fl.config import remembered_login
 from server.commands import connect
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class Centre(NamedTuple):
     @property
     def is_remembered(self) -> bool:
         """Whether the options address the centre of ``fl server login``."""
-        return _login.is_selected(self.home, self.server)
+        return remembered_login.is_selected(self.home, self.server)
 
     @property
     def journals(self) -> Path | None:

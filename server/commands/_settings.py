@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from fl import console
-from fl.config import plugins
-from fl.config._fields import field_values
-from fl.runfile import RunConfig, _effects, defaults, privacy_defaults
-from fl.runfile._written import written_of
+from fl.config.fields import field_values
+from fl.projects import plugins
+from fl.runfile import RunConfig, defaults, ineffective_keys, privacy_defaults
 from fl.runfile.masking import with_default_masking
-from fl.tasks._user_code._outline import Outline, of_source
+from fl.runfile.written import written_of
+from fl.tasks.user_code.outline import Outline, of_source
 
 
 def outline(config: RunConfig, path: Path) -> Outline:
@@ -23,12 +23,12 @@ def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) ->
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
     config = with_default_masking(config)
     task, written = outline(config, path), written_of(config)
-    _effects.check_strategy(config, task)
-    _effects.with_task_directions(config, task)  # refuses a best_by without a direction
+    ineffective_keys.check_strategy(config, task)
+    ineffective_keys.with_task_directions(config, task)  # refuses a best_by without a direction
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
     if explains_defaults:
         lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]
-    lines += [f"warning: {warning}" for warning in _effects.warnings(config, task, written)]
+    lines += [f"warning: {warning}" for warning in ineffective_keys.warnings(config, task, written)]
     for line in lines:
         console.say(line)
     return lines

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
-from fl.config._project.script import is_script
 from fl.config.names import printable
 from fl.errors import TaskError
+from fl.projects.script import is_script
 from server.commands._base_upload import with_uploaded_base
 
 if TYPE_CHECKING:
@@ -47,15 +47,15 @@ def check(config: RunConfig, directory: Path) -> None:
         InputError: If a submission would refuse the file.
     """
     from fl.aggregation import data_checks
-    from fl.tasks.weights import _weight_files
+    from fl.tasks.weights import weight_files
 
     if not config.run.initial_model or not config.kind.has_rounds:
         return
     path = Path(config.run.initial_model)
-    if not (_weight_files.is_usable(path) or _weight_files.needs_conversion(path)):
+    if not (weight_files.is_usable(path) or weight_files.needs_conversion(path)):
         console.warn(printable(f"run.initial_model: {path} is damaged or holds no weights, so it cannot be uploaded"))
         return
-    converted = _weight_files.converted(path)
+    converted = weight_files.converted(path)
     data_checks.check_initial_model(converted)
     has_fixed_shape = config.data is None
     builds_model = ":" in config.task["name"] and not is_script(config.task["name"])
@@ -91,14 +91,14 @@ def _warn_of_mismatch(config: RunConfig, directory: Path, path: Path) -> None:
 
 def _initial_model(client: Client, path: Path, project: str | None, *, dry_run: bool) -> str:
     from fl.aggregation import data_checks
-    from fl.tasks.weights import _adapters, _weight_files
+    from fl.tasks.weights import adapters, weight_files
 
-    _adapters.refuse_peft_folder(path)
+    adapters.refuse_peft_folder(path)
     # The local file may be only a placeholder for the centre's, because a submission needs the path to exist here.
-    if not _weight_files.needs_conversion(path) and client._centre_has(path, project, is_model=True):
+    if not weight_files.needs_conversion(path) and client._centre_has(path, project, is_model=True):
         if client.me().name != "local":
             console.say(printable(f"note: run.initial_model is not uploaded; the centre reads its own {path}"))
         return str(path)
-    converted = _weight_files.converted(path)
+    converted = weight_files.converted(path)
     data_checks.check_initial_model(converted)
     return client.upload_file(converted, project=project, dry_run=dry_run, label=path.name)

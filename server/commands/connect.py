@@ -15,8 +15,8 @@ from urllib.parse import urlsplit
 
 import typer
 
+from fl.config import remembered_login
 from fl.errors import ConfigError, UnreachableError
-from fl.system import _login
 from fl.system.files import check_exists
 from server.home import DEFAULT, VARIABLE
 from server.processes import discovery
@@ -139,7 +139,7 @@ def _centre(home: Path) -> Path:
 
 
 def _is_remote(home: Path | None, server: str | None) -> bool:
-    return bool(server) or SERVER_VARIABLE in os.environ or _login.is_selected(home, server)
+    return bool(server) or SERVER_VARIABLE in os.environ or remembered_login.is_selected(home, server)
 
 
 def _is_available(home: Path | None, server: str | None) -> bool:
@@ -157,7 +157,7 @@ def _open(
 ) -> _C:
     if proxy is None:
         proxy = os.environ.get(_PROXY_VARIABLE)
-    if _login.is_selected(home, server):
+    if remembered_login.is_selected(home, server):
         from server.client._remembered import open_client
 
         if token_file or ca or _path(TOKEN_VARIABLE):  # ignoring a token would act as another user
@@ -166,7 +166,7 @@ def _open(
                 hint="omit them, or add --server URL",
                 code="needs_server",
             )
-        login = _login.load()
+        login = remembered_login.load()
         return open_client(kind, login if proxy is None else dataclasses.replace(login, proxy=proxy))
     url = server or os.environ.get(SERVER_VARIABLE)
     if url is None:
@@ -187,8 +187,8 @@ def _not_running(home: Path | None) -> UnreachableError:
     is_starting = any(map(discovery._is_locked, {where, home or discovery.choose_home(None)}))
     hint = "it is still starting or stopping; wait until it prints that it is ready" if is_starting else None
     command = f"{begin} --home {shlex.quote(str(where))}"
-    if hint is None and home is None and _login.exists():
-        hint = f"{command}; the remembered centre is not used, because {_login.selector()} selects this one"
+    if hint is None and home is None and remembered_login.exists():
+        hint = f"{command}; the remembered centre is not used, because {remembered_login.selector()} selects this one"
     return UnreachableError(f"no federation is running in {where}{missing}", hint=hint or command)
 
 

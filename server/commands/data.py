@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from fl.commands._options import AsJson, Overrides
-from fl.system import memory
+from fl.commands.options import AsJson, Overrides
+from fl.system.machine import memory
 from server.commands._options import Centre, ConnectedGroup
 from server.commands.connect import Dataset, Project, Purpose, Sites
 

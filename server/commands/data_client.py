@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Literal
 import tomli_w
 
 from fl import console
-from fl.commands._output import print_result, print_rows
-from fl.config._project.script import is_script
-from fl.config._task_specs import spec_of
+from fl.commands.output import print_result, print_rows
 from fl.config.names import printable
+from fl.config.task_specs import spec_of
 from fl.data.scaling import is_constant
 from fl.errors import ConfigError, RunError, SitesError
+from fl.projects.script import is_script
 from fl.report import data, result
-from fl.runfile import MeasureSection, RunConfig, _tables
+from fl.runfile import MeasureSection, RunConfig, raw_tables
 from fl.system.files import write_atomic
 from server import journals
 from server.commands._base_upload import with_uploaded_base
@@ -46,7 +46,7 @@ def query_config(
     Raises:
         ConfigError: If the run file cannot be used.
     """
-    loaded = RunConfig.from_file(file, overrides=_tables.settings(overrides or ()))
+    loaded = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or ()))
     config = journals.with_study(loaded, dataset, purpose)
     if what == "statistics" and is_script(config.task["name"]):
         raise ConfigError(

@@ -9,9 +9,10 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._output import print_result
-from fl.flower.wire._versions import require_supported_flower
-from fl.system import fork_server, memory, portable
+from fl.commands.output import print_result
+from fl.flower.wire.versions import require_supported_flower
+from fl.system.machine import memory, portable
+from fl.system.processes import fork_server
 from fl.system.text import counted
 from server.commands._options import NumSites
 from server.processes.discovery import choose_home

@@ -31,8 +31,9 @@ from fl.report.facts.gather import gather
 from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
-from fl.system import _assigned_gpu, installing
-from fl.system.processes import interrupt_on_signals
+from fl.system.gpu import assigned_gpu
+from fl.system.installation import installing
+from fl.system.processes.supervision import interrupt_on_signals
 from fl.system.text import counted
 from fl.tasks import registry
 from fl.tasks.runtime.device import choose
@@ -238,7 +239,7 @@ def _watch(federation: LocalFederation, journal: Path) -> RunState:
 
 def _is_gpu_warning(record: Record) -> bool:
     warnings = record.event.warnings if isinstance(record.event, events.DataChecked) else ()
-    return bool(warnings) and all(warning.endswith(_assigned_gpu.WARNINGS) for warning in warnings)
+    return bool(warnings) and all(warning.endswith(assigned_gpu.WARNINGS) for warning in warnings)
 
 
 def _outcome(journal: Path, state: RunState) -> str:

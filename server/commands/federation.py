@@ -19,12 +19,12 @@ from rich.live import Live
 from rich.table import Table
 
 from fl import console
-from fl.commands._options import Overrides
+from fl.commands.options import Overrides
 from fl.errors import ConfigError, UnreachableError
-from fl.flower.wire._versions import require_supported_flower
-from fl.system import portable
+from fl.flower.wire.versions import require_supported_flower
 from fl.system.files import check_exists
-from fl.system.processes import interrupt_on_signals
+from fl.system.machine import portable
+from fl.system.processes.supervision import interrupt_on_signals
 from fl.system.text import counted
 from server.commands._options import NumSites
 from server.processes.discovery import choose_home
@@ -186,7 +186,7 @@ def _serving_options(keys: list[str] | None, models: list[str] | None) -> dict[s
             raise ConfigError("--serve-model needs --serve-key", hint="fl site key writes a key pair")
         return {}
     from fl.secagg.storage import read_public_key
-    from fl.system import extras
+    from fl.system.installation import extras
 
     extras.require("onnxruntime", extra="serving")
     options = {"serve_keys": tuple(read_public_key(key).hex() for key in keys)}
@@ -199,7 +199,7 @@ def _read_tables(task: str | None, overrides: list[str]) -> dict[str, Any]:
         return {}
     from fl.config import read_toml
     from fl.runfile import RunConfig
-    from fl.runfile._tables import overridden, settings
+    from fl.runfile.raw_tables import overridden, settings
 
     return overridden(RunConfig, read_toml(Path(task)), settings(overrides))
 

@@ -119,7 +119,7 @@ def print_warnings(summary: RunSummary) -> None:
 def _print_evidence(summary: RunSummary) -> None:
     """Print a run's intervals and its comparison with the local baselines, if it has any."""
     if summary.evidence:
-        from fl.report._evidence import tables
+        from fl.report.evidence import tables
 
         tables.print_evidence(summary.evidence)
 

@@ -9,8 +9,8 @@ from fl import console
 from fl.config.names import printable
 from fl.errors import JournalError
 from fl.report import data, result
-from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
+from fl.report.kinds import RESULT_FORMATS
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -93,7 +93,7 @@ def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
         console.say(line)
     intervals = result._intervals_of(found)
     if intervals and any(model["metrics"] for model in found["models"]):
-        from fl.report._evidence import tables
+        from fl.report.evidence import tables
 
         if intervals.units:
             console.print_text("")

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import ConfigError, RefusedError
-from fl.system._error_details import (
+from fl.system.error_details import (
     RetryAfter,
     detail_of,
 )

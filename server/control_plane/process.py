@@ -28,11 +28,12 @@ import uvicorn
 from fastapi import FastAPI
 
 from fl.errors import BusyError, ConfigError, FLError
-from fl.system import _liveness, memory, state_directory
-from fl.system._clock import Jumps
-from fl.system._http import NoUpgradeProtocol
-from fl.system.files import write_atomic
+from fl.system.files import state_directory, write_atomic
 from fl.system.logs import log_records
+from fl.system.machine import memory
+from fl.system.machine.clock import Jumps
+from fl.system.network.http import NoUpgradeProtocol
+from fl.system.processes import liveness
 from server import web
 from server.actions import Actions, recovery, users
 from server.api import run_output
@@ -74,7 +75,7 @@ def run(home: Home) -> None:
         StorageError: If the store cannot be used.
     """
     with _open_services(home) as services, contextlib.ExitStack() as stack:
-        config, stopped = services.config, _liveness.StopEvent()
+        config, stopped = services.config, liveness.StopEvent()
         tracing = traces.from_environment()
         controller = Controller(
             services.store,
@@ -91,12 +92,12 @@ def run(home: Home) -> None:
         for name in recover.adopt(services.store, home.runs):
             log.info("adopted run %s, which was missing from the store", name)
         uploaded_tasks._log_refusals(home)
-        with _liveness.long_step("wait for the other processes"):
+        with liveness.long_step("wait for the other processes"):
             while home._starting.exists():  # clients take an answer to mean that the whole centre is up
                 stopped.wait(0.05)
-        with _liveness.long_step("migration"):  # only now, because SuperLink may have migrated its own database
+        with liveness.long_step("migration"):  # only now, because SuperLink may have migrated its own database
             backfills.run_before_scheduler(services.store, home)
-        _liveness.expect_main_loop()
+        liveness.expect_main_loop()
         earlier = _read_previous(home.path / CONTROL)
         listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
         token = str(earlier.get("token") or users.TOKEN_PREFIX + secrets.token_urlsafe(32))
@@ -342,7 +343,7 @@ class _Server(uvicorn.Server):
 
     async def main_loop(self) -> None:
         """Send heartbeats while serving."""
-        heartbeat = asyncio.create_task(_liveness.beat_forever())
+        heartbeat = asyncio.create_task(liveness.beat_forever())
         await super().main_loop()
         heartbeat.cancel()
 

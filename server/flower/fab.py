@@ -18,7 +18,7 @@ from fl.config.overrides import flattened as flattened
 from fl.config.overrides import parse_overrides as parse_overrides
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
-from fl.flower import _app_settings
+from fl.flower import app_settings
 
 SECAGG_KEY = "secagg"
 """Run config key that holds the directory of the server's secure aggregation state."""
@@ -53,7 +53,7 @@ def from_directory(directory: Path) -> bytes:
     project = read_toml(directory / "pyproject.toml")  # reports TOML syntax errors with their location
     try:
         bundle = bundles.pack_directory(directory)
-        _app_settings.keep_loaded(project)
+        app_settings.keep_loaded(project)
     except ValueError as err:
         try:
             apps.read_project(directory)

@@ -9,13 +9,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fl.config import load, plugins, uploads
-from fl.config._project.section import CodeSection
+from fl.config import load
 from fl.errors import ConfigError
 from fl.flower import signing
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config
-from fl.system import state_directory
+from fl.projects import plugins, uploads
+from fl.projects.section import CodeSection
+from fl.system.files import state_directory
 from server.flower import fab
 
 if TYPE_CHECKING:

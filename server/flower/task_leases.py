@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fl.errors import StorageError
-from fl.flower.wire._leases import renew_task_leases
-from fl.system.processes import python
+from fl.flower.wire.leases import renew_task_leases
+from fl.system.processes.supervision import python
 
 
 def argv(database: Path, superlink: Sequence[str]) -> list[str]:

@@ -13,11 +13,11 @@ from pathlib import Path
 from sqlalchemy.orm import Session
 
 from fl.arrays import ArrayFile
-from fl.config._task_specs import ANALYSES
+from fl.config.task_specs import ANALYSES
 from fl.predict import compatibility
 from fl.predict.manifest import Manifest
 from fl.runfile import options
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.tasks import registry
 from fl.workflows import standardisation
 from server.gates import plan
@@ -52,8 +52,8 @@ def refusal(session: Session, home: Home, project: str, alias: str, model: int, 
 
 def schema_of(model: TrainedModel) -> Manifest | None:
     """Return what ``compatibility`` compares of a model's export; ``None`` if the centre cannot know it."""
-    from fl.analyses import _manifest
-    from fl.tasks.builtin import _schemas
+    from fl.analyses import manifest
+    from fl.tasks.builtin import schemas
 
     table = {} if model.row.app else dict(model.run_file["task"])
     if (name := table.get("name")) not in registry.BUILT_IN:
@@ -63,11 +63,11 @@ def schema_of(model: TrainedModel) -> Manifest | None:
         if Path(model.row.path).is_file():
             with ArrayFile(Path(model.row.path)) as file:
                 tensors = list(file.arrays())
-        return _manifest.manifest_of(registry.create(name, options(table)), name, tensors)  # type: ignore[arg-type]
+        return manifest.manifest_of(registry.create(name, options(table)), name, tensors)  # type: ignore[arg-type]
     agreed = {}
     if Path(model.row.path).is_file():
         with ArrayFile(Path(model.row.path)) as file:
             agreed = standardisation.of_model(file)
     elif "found" in (model.run_file.get("data") or {}).values():  # a backup has only the models with an alias
         return None
-    return _schemas.schema_of(name, options(table), agreed)
+    return schemas.schema_of(name, options(table), agreed)

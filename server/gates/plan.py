@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import ArrayFile
 from fl.config import load
-from fl.config._run_kinds import kind_of
+from fl.config.run_kinds import kind_of
 from fl.config.unmasked import UNMASKED_MODEL_HINT
 from fl.errors import ConfigError
 from fl.metrics import CLIPPED_LOSS

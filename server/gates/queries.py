@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl.aggregation import data_checks
-from fl.config._run_kinds import kind_of
+from fl.config.run_kinds import kind_of
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
 from fl.metrics import pooled

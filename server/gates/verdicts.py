@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
 from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, combining
-from fl.metrics._estimates import Intervals, MetricEstimate
+from fl.metrics.estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting, result
-from fl.report._evidence import tables
+from fl.report.evidence import tables
 from fl.system.text import counted
 from fl.workflows.analytics import _OWN_UNITS
 from server.gates import _units

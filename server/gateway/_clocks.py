@@ -11,7 +11,7 @@ import time
 
 from fl.flower.wire.node_auth import MAX_AGE_S, MAX_AHEAD_S
 from fl.link.identity import BACKDATED_S
-from fl.system._clock import Jumps
+from fl.system.machine.clock import Jumps
 
 
 class Clocks:

@@ -6,8 +6,8 @@ import dataclasses
 import time
 
 from fl.link import link_pb2 as link
-from fl.protocol._activity import State
-from fl.protocol._room import AWAITED
+from fl.protocol.activity import State
+from fl.protocol.pod_room import AWAITED
 
 SILENT_AFTER_S = 30.0
 """Three of a site's report intervals."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from server import _activity
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.direct.router import Router

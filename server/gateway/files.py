@@ -23,8 +23,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
 from pathlib import Path
 
 from fl.errors import FLError, RefusedError, StorageError
-from fl.link import _stripes
 from fl.link import link_pb2 as link
+from fl.link import stripes
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
@@ -41,8 +41,8 @@ from fl.link.files import (
     reuse,
     size_of,
 )
-from fl.system._hashes import FILE_DIGEST
 from fl.system.files import storage_error
+from fl.system.files.hashes import FILE_DIGEST
 from server.gateway.counters import Counters
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node, NotReadyError
@@ -90,7 +90,7 @@ class Files:
         Raises:
             RefusedError: If the file no longer exists, or the stripe is invalid.
         """
-        _stripes.check(ask)
+        stripes.check(ask)
         piece_bytes = min(max(ask.piece_bytes, MIN_PIECE_BYTES), PIECE_BYTES)
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

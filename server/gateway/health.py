@@ -10,7 +10,7 @@ from typing import Any
 
 import uvicorn
 
-from fl.system import _liveness
+from fl.system.processes import liveness
 
 
 class _Server(uvicorn.Server):
@@ -37,7 +37,7 @@ def serve_health(address: str, status: Callable[[], Awaitable[Mapping[str, Any]]
             return
         facts = await status() if scope["path"] == "/ready" else {}
         is_ready = facts.get("superlink") and facts.get("store", True)
-        is_live = not _liveness.is_supervisor_hung()
+        is_live = not liveness.is_supervisor_hung()
         found = {"/live": 200 if is_live else 503, "/ready": 200 if is_ready else 503}.get(scope["path"], 404)
         headers = [(b"content-type", b"application/json")]
         await send({"type": "http.response.start", "status": found, "headers": headers})

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from fl.errors import StorageError
 from fl.protocol.hours import Spans
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 from server.gateway import store_access
 from server.gateway.direct import serverapps
 from server.gateway.direct.router import Router

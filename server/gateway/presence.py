@@ -11,7 +11,7 @@ import asyncio
 import time
 
 from fl.link import keepalive
-from fl.system._clock import Jumps
+from fl.system.machine.clock import Jumps
 from server.gateway.admission import Admission
 from server.gateway.nodes import Nodes
 from server.registry.presence import RECONNECT_S

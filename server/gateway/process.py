@@ -20,9 +20,10 @@ from fl.errors import BusyError, FLError, RefusedError
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.chunks import PieceInterceptor
 from fl.protocol.study import Study
-from fl.system import _liveness, memory
-from fl.system._hangs import Hang
 from fl.system.logs import log_records
+from fl.system.machine import memory
+from fl.system.processes import liveness
+from fl.system.processes.hangs import Hang
 from server import _hangs
 from server.gateway._request_states import RequestStates
 from server.gateway.admission import Admission
@@ -239,7 +240,7 @@ def run(home: Home) -> None:
     log_records.configure()
     memory.reuse_buffers()
     _wait_for_store(home)
-    _liveness.expect_main_loop()
+    liveness.expect_main_loop()
     with Registrar(home) as registrar:
         asyncio.run(_serve(home, registrar))
 
@@ -285,7 +286,7 @@ async def _serve(home: Home, registrar: Registrar) -> None:
             _hangs.record(home, Hang(_hangs.SUPERVISOR, silent_s, is_replaced=False))
 
     async with gateway.running():
-        heartbeat = asyncio.create_task(_liveness.beat_forever(report_supervisor))
+        heartbeat = asyncio.create_task(liveness.beat_forever(report_supervisor))
         await stopped.wait()
         heartbeat.cancel()
 

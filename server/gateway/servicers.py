@@ -16,8 +16,8 @@ import grpc
 
 from fl.config.names import printable
 from fl.errors import FLError, RefusedError, StorageError
-from fl.link import _stripes, link_pb2_grpc, report, waits
 from fl.link import link_pb2 as link
+from fl.link import link_pb2_grpc, report, stripes, waits
 from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
@@ -67,7 +67,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(admission, calls.router, counters)
         self._kept_work = KeptWork(store, calls.router)
-        self._uploads = _stripes.Uploads()
+        self._uploads = stripes.Uploads()
         self._clocks = Clocks()
         self.duplicates = Duplicates(admission._nodes, admission.registry)
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import tomli_w
 
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 DIRECTORY, CONFIG, CREDENTIALS = "flwr", "config.toml", "credentials.yaml"
 

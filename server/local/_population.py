@@ -12,7 +12,7 @@ from fl.config.names import SITE
 from fl.data.partitioning import SplitConfig
 from fl.data.site_naming import site_names
 from fl.errors import ConfigError, FaultError
-from fl.runfile._population import Population, PopulationConfig, site_paths
+from fl.runfile.population import Population, PopulationConfig, site_paths
 from fl.system.text import counted
 from fl.tasks.base import Site
 from fl.tasks.data.shared_dataset import SharedDataset

@@ -29,21 +29,23 @@ from typing import TYPE_CHECKING, Annotated, Any
 import tomli_w
 
 from fl.config import check_range, to_dict
-from fl.config._bounds import Port, Range, check_bounds
+from fl.config.bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
 from fl.errors import BusyError, ConfigError, StorageError
-from fl.flower.wire._versions import require_supported_flower
 from fl.flower.wire.names import PROGRAMS
+from fl.flower.wire.versions import require_supported_flower
 from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
 from fl.policy.analyses import AnalysisPolicy
 from fl.protocol.site_names import NumberedSiteNames
 from fl.serving.release import HEX_256
-from fl.system import fork_server, portable, ports, state_directory
-from fl.system._interrupts import deferred_interrupts
-from fl.system.files import Lock, write_atomic
-from fl.system.processes import Group, Restart, environment, python
+from fl.system.files import Lock, state_directory, write_atomic
+from fl.system.machine import portable
+from fl.system.network import ports
+from fl.system.processes import fork_server
+from fl.system.processes.interrupts import deferred_interrupts
+from fl.system.processes.supervision import Group, Restart, environment, python
 from server._revision import REVISION, revision_lock
 from server.home import Home
 from server.local import _flower_cli, opt_ins, shards
@@ -97,7 +99,7 @@ class FederationConfig:
     """Additional entries of ``context.node_config`` at every site."""
 
     shares_imports: bool = False
-    """Whether processes are started by the fork server (``fl.system.fork_server``), whose name ``ps`` then shows."""
+    """Whether processes are started by the fork server (``fl.system.processes.fork_server``), whose name ``ps`` then shows."""
 
     serverapps_share_imports: bool = True
     """Whether ``shares_imports`` includes ServerApps, which then compute with one thread. Otherwise they start as at

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fl.config._bounds import NonNegativeInt, check_bounds
+from fl.config.bounds import NonNegativeInt, check_bounds
 from fl.data.holdout import Holdout
 from fl.data.partitioning import SplitConfig
 from fl.errors import TaskError
@@ -97,7 +97,7 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
 def _dataset(config: ShardsConfig) -> SharedDataset:
     from fl.tasks import registry
     from fl.tasks.data.shared_dataset import SharedDataset
-    from fl.tasks.registry._naming import check_deployable
+    from fl.tasks.registry.naming import check_deployable
 
     task = registry.create(config.task, config.options, search_path=config.search_path)
     check_deployable(task)

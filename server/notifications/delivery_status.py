@@ -6,8 +6,8 @@ import dataclasses
 import secrets
 import time
 
-from fl._notify.messages import Message
 from fl.errors import ConfigError, FLError
+from fl.notify.messages import Message
 from server.home import Home
 from server.notifications.notifier import send
 from server.notifications.outbox import pending_by_recipient

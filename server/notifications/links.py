@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
-from fl._notify.messages import Message
+from fl.notify.messages import Message
 
 
 def link_to(message: Message, public_url: str) -> str:

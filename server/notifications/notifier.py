@@ -9,11 +9,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from fl._notify import email, webhook
-from fl._notify.messages import Message
 from fl.console import human_seconds
 from fl.errors import FLError, UnreachableError
-from fl.system._clock import Jumps
+from fl.notify import email, webhook
+from fl.notify.messages import Message
+from fl.system.machine.clock import Jumps
 from server.home import Home
 from server.notifications import conditions
 from server.notifications.links import link_to

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from sqlalchemy import delete, func, select, update
 from sqlalchemy.orm import Session
 
-from fl._notify.messages import Message, one_line
+from fl.notify.messages import Message, one_line
 from server.notifications import pipelines, releases
 from server.notifications.conditions import Condition
 from server.settings.notify import Kind, NotifyConfig

@@ -16,9 +16,9 @@ from typing import Any
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.config import uploads
 from fl.config.names import printable
 from fl.errors import ConfigError, RunError
+from fl.projects import uploads
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RunConfig
 from fl.system.text import counted

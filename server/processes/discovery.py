@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.errors import BusyError, JournalError, UnreachableError
-from fl.system import portable
 from fl.system.files import Lock, write_atomic
+from fl.system.machine import portable
 from server.home import FEDERATION as FEDERATION
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import socket
 from collections.abc import Mapping
 from pathlib import Path
 
-from fl.system.portable import socket_name
-from fl.system.processes import Group, Restart, python
+from fl.system.machine.portable import socket_name
+from fl.system.processes.supervision import Group, Restart, python
 from server.home import Home
 
 GATEWAY = "gateway"
@@ -25,7 +25,7 @@ def start(group: Group, *, home: Path, env: Mapping[str, str]) -> None:
     Args:
         group: The process group.
         home: The centre's state directory, whose ``superlink/reach.json`` gives SuperLink's address.
-        env: The gateway's environment (see ``fl.system.processes.environment``).
+        env: The gateway's environment (see ``fl.system.processes.supervision.environment``).
 
     Raises:
         ProcessError: If it cannot be started.

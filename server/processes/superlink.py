@@ -17,9 +17,10 @@ from pathlib import Path
 from fl.errors import ConfigError
 from fl.flower import launchers
 from fl.flower.wire import task_token
-from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
-from fl.system.processes import Group, Restart
+from fl.system.network import ports
+from fl.system.processes import fork_server, supervision
+from fl.system.processes.supervision import Group, Restart
 from server import _hangs
 from server.flower import task_leases
 from server.flower.certificates import Files
@@ -50,7 +51,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         home: Directory for the database and the logs; created if needed.
         port: A free port on 127.0.0.1.
         files: Certificate, key and secrets.
-        env: SuperLink's environment (see ``fl.system.processes.environment``).
+        env: SuperLink's environment (see ``fl.system.processes.supervision.environment``).
 
     Raises:
         ConfigError: If ``UNPATCHED`` has an invalid value.
@@ -58,9 +59,9 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     if _is_patched(env):
-        program = fork_server.forked_command(processes.script(_write_launcher(home, "flower-superlink")))
+        program = fork_server.forked_command(supervision.script(_write_launcher(home, "flower-superlink")))
     else:
-        program = processes.python("fl.flower.wire.superlink", processes.program("flower-superlink"))
+        program = supervision.python("fl.flower.wire.superlink", supervision.program("flower-superlink"))
     argv = [
         *program,
         *("--host", HOST, "--port", str(port)),
@@ -102,7 +103,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     """
     env = {**env, **FIXED_HASHES, **_serverapp_launcher_env(home, env)}
     argv = [
-        *processes.python("fl.flower.wire.executor", processes.program("flower-superexec")),
+        *supervision.python("fl.flower.wire.executor", supervision.program("flower-superexec")),
         *("--runtime-api-address", f"{HOST}:{port}"),
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),

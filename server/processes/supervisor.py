@@ -18,13 +18,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl.errors import InputError, StorageError, UnreachableError
-from fl.flower.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
+from fl.flower.grid.gateway_client import SOCKET_ENV_VAR as GATEWAY_SOCKET
 from fl.flower.wire import database
 from fl.journal import run_log
-from fl.system import _process_states, fork_server, portable, ports, processes, state_directory
-from fl.system._hangs import MAX_DOUBLINGS, Hang
+from fl.system.files import state_directory
 from fl.system.logs import log_records
-from fl.system.processes import Child, Group, Restart, python
+from fl.system.machine import portable
+from fl.system.network import ports
+from fl.system.processes import fork_server, process_states, supervision
+from fl.system.processes.hangs import MAX_DOUBLINGS, Hang
+from fl.system.processes.supervision import Child, Group, Restart, python
 from server import _hangs
 from server.flower import certificates
 from server.home import Home
@@ -161,7 +164,7 @@ def _stop_unfinished(control: Control) -> bool:
 
 
 def _environment(home: Home) -> dict[str, str]:
-    return processes.environment(home=home.superlink / "flower", extra=state_directory.environment(home.root))
+    return supervision.environment(home=home.superlink / "flower", extra=state_directory.environment(home.root))
 
 
 def start_control_plane(group: Group, home: Home) -> None:
@@ -256,5 +259,5 @@ class ExecutorWatch:
         if superlink.SUPERLINK not in self._group.children:
             return False
         is_new = time.monotonic() - executor.started_at < READY_WITHIN_S
-        is_importing = is_new and _process_states.is_busy(executor.process.pid)
+        is_importing = is_new and process_states.is_busy(executor.process.pid)
         return is_importing or not self._group._answers[superlink.SUPERLINK].is_answering

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from fl.link import waits
 from fl.link.identity import describe_clock_skew
 from fl.link.report import SiteReport, from_json
-from fl.system import disk
+from fl.system.files import disk
 from server.store.tables import GatewayHeartbeat, Site
 
 OFFLINE_AFTER_S = 60.0

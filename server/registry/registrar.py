@@ -18,9 +18,9 @@ from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
 from fl.link.identity import describe_clock_skew
 from fl.protocol import handshake
-from fl.system import _liveness
-from fl.system._clock import Jumps
-from fl.system._handles import Closing
+from fl.system.handles import Closing
+from fl.system.machine.clock import Jumps
+from fl.system.processes import liveness
 from server.home import Home
 from server.registry import enrolment, flower_nodes, lost_renewals
 from server.registry.ca import TransportCA
@@ -100,7 +100,7 @@ class Registrar(Closing):
         self._connect = connect or home.connect
         self._lock = threading.Lock()
         self._roster: tuple[bytes, int] = (b"", 0)
-        self._ended = _liveness.StopEvent()
+        self._ended = liveness.StopEvent()
         self._threads = [
             self._ended.thread("centre", self._maintain, daemon=True),
             self._ended.thread("flush", self._flush_periodically, daemon=True),

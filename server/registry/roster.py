@@ -25,8 +25,8 @@ from fl.errors import BusyError, ConfigError
 from fl.secagg.errors import RosterError, RosterRollbackError
 from fl.secagg.roster import CLOCK_TOLERANCE_S, Entry, Roster, iso, parse_roster, read_roster, sign_roster
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, read_identity, read_public_key, write_private_key
-from fl.system._formatting import join_names
 from fl.system.files import Lock, write_atomic
+from fl.system.formatting import join_names
 from fl.system.text import counted
 
 AUTHORITY_KEY, DRAFT, MIN_VERSION = "authority.key", "draft.roster", "min-version"

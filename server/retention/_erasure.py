@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 from fl.errors import BusyError, InputError
 from fl.journal.checkpoint import BROADCAST, model_path
 from fl.journal.spool import SUMS
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.home import Home
 from server.retention import _erased_files, _uploaded_files, kept_files, references
 from server.retention.deletion import Deleter

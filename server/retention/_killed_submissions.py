@@ -10,7 +10,7 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from fl.system._partial_files import ABANDONED_AFTER_S
+from fl.system.files.partial_files import ABANDONED_AFTER_S
 from server import _submitting
 from server.home import Home
 from server.store import Store

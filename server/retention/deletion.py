@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from fl.errors import BusyError
 from fl.journal.checkpoint import model_path
-from fl.system._file_errors import writing
-from fl.system.disk import size_bytes
+from fl.system.files.disk import size_bytes
+from fl.system.files.file_errors import writing
 from server.home import Home
 from server.retention import kept_files, references, reserve
 from server.retention.references import UnfinishedRuns

@@ -14,8 +14,8 @@ from fl.aggregation import ancestry
 from fl.aggregation.data_checks import Lineage
 from fl.journal import snapshot
 from fl.journal.checkpoint import MODEL, model_path
-from fl.system.digests import is_intact
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.digests import is_intact
 from server.home import Home
 from server.store.tables import Model
 

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.home import Home
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store import _ancestry, _erased

@@ -13,7 +13,7 @@ from sqlalchemy import delete, exists, select
 from sqlalchemy.orm import aliased
 
 from fl.errors import BusyError, FLError
-from fl.system import _partial_files
+from fl.system.files import partial_files
 from server.backup import scheduled
 from server.events.hub import EventHub
 from server.home import Home
@@ -177,7 +177,7 @@ class RetentionWorker:
 
     def _delete_partial_files(self) -> None:
         directories = (".", "*", "control/*", "superlink/*", "runs/*")
-        _partial_files.remove_abandoned(self._home.path, directories, self._now())
+        partial_files.remove_abandoned(self._home.path, directories, self._now())
 
     def _purge(self, name: str) -> None:
         self._live.publish("audit", name)

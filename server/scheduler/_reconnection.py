@@ -14,13 +14,13 @@ from collections.abc import Callable, Collection
 
 from sqlalchemy import select
 
-from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
+from fl.aggregation.waiting.wait_rule import Availability, Requirement, Wait, decide
 from fl.errors import StorageError
-from fl.journal import _reconnecting
+from fl.journal import reconnecting
 from fl.journal.app_run import AppRun
 from fl.runfile import RoundConfig
-from fl.system._formatting import join_names
 from fl.system.files import write_atomic
+from fl.system.formatting import join_names
 from server.home import Home
 from server.scheduler import _space
 from server.scheduler.submissions import Submissions
@@ -86,7 +86,7 @@ class Reconnection:
         directory = self._runs / run.name
         rejoin_s = run.run_file.get("round", {}).get("rejoin_s", RoundConfig().rejoin_s)
         resumed_s = run.changed_s if run.lives and not run.wait else None
-        earlier = _reconnecting.load(directory)
+        earlier = reconnecting.load(directory)
         if not earlier and now_s >= max(self._restart_s, resumed_s or 0.0) + rejoin_s:
             return False
         expected_since_s = self._expected_since_s(resumed_s)
@@ -94,10 +94,10 @@ class Reconnection:
         since_s = max((expected_since_s[site] for site in missing), default=now_s)
         requirement = Requirement(rejoin_left_s=since_s + rejoin_s - now_s)
         is_held = isinstance(decide(Availability(returning=len(missing)), requirement, now_s), Wait)
-        hold = _reconnecting.Hold(missing, since_s, since_s + rejoin_s) if missing else None
+        hold = reconnecting.Hold(missing, since_s, since_s + rejoin_s) if missing else None
         if hold != earlier:
-            _reconnecting.save(directory, hold)
-        if is_held and not earlier and _reconnecting.load(directory):  # not at each tick, if the write fails
+            reconnecting.save(directory, hold)
+        if is_held and not earlier and reconnecting.load(directory):  # not at each tick, if the write fails
             log.info("run %s waits up to %g s for %s to reconnect", run.name, rejoin_s, join_names(missing))
         return is_held
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from sqlalchemy import ColumnElement
 
 from fl.link import waits
-from fl.system import disk
+from fl.system.files import disk
 from server.store.tables import Run, Site
 
 DISK_FULL = "the centre's disk is full"
@@ -30,6 +30,6 @@ def is_site_full() -> ColumnElement[bool]:
 
 def wait_s(run: Run) -> float:
     """Return how long a run waits for space: ``round.wait_s``, whose default also applies to a Flower app."""
-    from fl.runfile._timeouts import OFFLINE_WAIT_S  # imported late: clients do not need it
+    from fl.runfile.timeouts import OFFLINE_WAIT_S  # imported late: clients do not need it
 
     return float(run.run_file.get("round", {}).get("wait_s", OFFLINE_WAIT_S))

@@ -6,7 +6,7 @@ import math
 
 from fl.errors import FLError
 from fl.flower.wire.control import _FailedError
-from fl.system._hangs import Hang
+from fl.system.processes.hangs import Hang
 from server import _hangs
 from server.home import Home
 from server.scheduler import _space

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fl.config import share_or_count
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal.app_run import AppRun
 from server.home import Home
 from server.scheduler.submissions import Submissions

@@ -23,7 +23,7 @@ from sqlalchemy import select
 
 from fl.errors import ConfigError, FLError, InputError, UnreachableError
 from fl.journal.app_run import BUNDLE, FILES
-from fl.system._file_errors import reading, writing
+from fl.system.files.file_errors import reading, writing
 from server.store import Store
 from server.store.tables import Run
 

@@ -25,8 +25,8 @@ from fl.journal import events
 from fl.journal.event_log import Reader
 from fl.journal.state import PROGRESS_EVENTS, Record, RunState
 from fl.protocol.port import EVALUATION
-from fl.report.facts._outcomes import STORED_OUTCOME, Change
 from fl.report.facts.history import History
+from fl.report.facts.outcomes import STORED_OUTCOME, Change
 from fl.report.summary import summarise
 from server.scheduler._timing import Timing
 from server.scheduler.breakdown import BreakdownWriter

@@ -46,14 +46,14 @@ from sqlalchemy.orm import Session
 
 from fl.causes import Cause
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
-from fl.flower.wire._retries import is_refused_start
 from fl.flower.wire.control import Control, FlowerRun, _FailedError
-from fl.journal import _live, events
+from fl.flower.wire.retries import is_refused_start
+from fl.journal import events, live
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
 from fl.protocol.tags import Tag, has_tag
-from fl.system._backoff import backoff_s
-from fl.system._hangs import Hang
+from fl.system.backoff import backoff_s
+from fl.system.processes.hangs import Hang
 from fl.workflows.analytics import RESULT
 from server import _hangs
 from server.events.hub import EventHub
@@ -331,7 +331,7 @@ class Controller:
         if disabled := watched.ingest.seen.resume_disabled:
             self._abort(run, watched, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
             return
-        if _live.full_since_s(self._journal(run)) is not None or _space.is_full(self.home.path):
+        if live.full_since_s(self._journal(run)) is not None or _space.is_full(self.home.path):
             self.transitions.move(run, "died", _space.DISK_FULL)  # first, because it fails while the store is full
             log.warning("run %s waits for space: %s", run.name, _space.DISK_FULL)
             self._await_space(run, watched)
@@ -361,7 +361,7 @@ class Controller:
             reason = f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}"
             self._abort(run, watched, "fail", reason, Cause.UNWRITABLE)
             return
-        _live.mark_full(self._journal(run), watched.full[1])
+        live.mark_full(self._journal(run), watched.full[1])
         if not _space.is_full(self.home.path):
             watched.restart_at_s = now_s + min(_space.LONGEST_RETRY_S, max(_space.FIRST_RETRY_S, waited_s))
 
@@ -453,7 +453,7 @@ class Controller:
             if run.state == "interrupted":
                 self._await_space(run, watched)
             return
-        _live.unmark_full(journal)
+        live.unmark_full(journal)
         self._wake_up.announce(run, watched.app)  # before the first call of SuperLink, which waits for its start
         if run.number in self._held and self._reconnection.holds(run, watched.app):
             return  # without listing the runs at every tick, because Flower 1.42 then cleans up each finished one

@@ -46,7 +46,7 @@ def publish(live: EventHub, name: str, project: str, records: Sequence[Record], 
                 emit("reply", round=event.round, site=event.site, outcome="failed")
             case events.SiteWaits() as event:
                 emit("reply", round=event.round, site=event.site, outcome="waits")
-                if event.attempt == 0:  # a wait for approval has changed; see fl.aggregation.approvals
+                if event.attempt == 0:  # a wait for approval has changed; see fl.aggregation.waiting.approvals
                     emit("round", round=event.round, state="waiting")
             case events.ReplyLate() as event:
                 emit("reply", round=event.round, site=event.site, outcome="late")

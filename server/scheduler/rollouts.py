@@ -21,7 +21,7 @@ from collections.abc import Callable
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.system.text import counted
 from server.home import Home
 from server.store import Store, releases

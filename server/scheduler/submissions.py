@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import select
 
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import app_sites, expected_sites
 from fl.journal.app_run import AppRun
 from fl.link.report import SiteReport, from_json

@@ -1,8 +1,8 @@
 """Tracks the runs that wait for their sites without a slot, for the run controller.
 
-A ServerApp that can only wait journals ``RunSuspended`` and exits (``fl.aggregation.suspension``). Its run is then
-``queued`` again, with ``Run.wait`` set, and the queue skips it until the wait is over (``wait_conditions``). It then
-competes for a slot like any other run. Everything here can be rebuilt from the store and the journals.
+A ServerApp that can only wait journals ``RunSuspended`` and exits (``fl.aggregation.waiting.suspension``). Its run is
+then ``queued`` again, with ``Run.wait`` set, and the queue skips it until the wait is over (``wait_conditions``). It
+then competes for a slot like any other run. Everything here can be rebuilt from the store and the journals.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from fl.aggregation import suspension
 from fl.aggregation.exchange import OFFLINE_WAIT_S, SUSPEND_OFFLINE_AFTER_S
+from fl.aggregation.waiting import suspension
 from fl.errors import BusyError, JournalError
 from fl.journal import app_sites, events
 from fl.journal.event_log import Journal, load_state

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from fl.journal import events
 from fl.journal.state import Record
-from fl.system import installing
+from fl.system.installation import installing
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import ReadableSpan

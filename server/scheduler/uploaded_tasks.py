@@ -6,14 +6,14 @@ import logging
 import os
 from pathlib import Path
 
-from fl.config import uploads
 from fl.errors import ConfigError
 from fl.flower.apps import uploaded
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
+from fl.projects import uploads
 from fl.runfile import RunConfig
-from fl.runfile._effects import evaluates_at_centre
-from fl.system import confinement
+from fl.runfile.ineffective_keys import evaluates_at_centre
+from fl.system.confinement import centre_confinement
 from server.home import Home
 from server.settings.projects import grants_of
 
@@ -37,9 +37,9 @@ def check_confinement(home: Home, kind: str = "task", *, config: RunConfig | Non
     if home.is_local_federation:
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
     elif config is None:
-        reason = confinement.unavailable_reason(home.path)
+        reason = centre_confinement.unavailable_reason(home.path)
     elif evaluates_at_centre(config):
-        reason = confinement.unavailable_reason(home.path)
+        reason = centre_confinement.unavailable_reason(home.path)
         refused += " with evaluation.centre_every"
         hint = f"set evaluation.centre_every = 0, or {hint}"
     if reason:
@@ -82,5 +82,5 @@ def _log_refusals(home: Home) -> None:
     """Warn, when the centre starts, of the uploads that this machine makes it refuse."""
     if home.is_local_federation:  # it refuses uploads on every machine
         return
-    if reason := confinement.unavailable_reason(home.path):
+    if reason := centre_confinement.unavailable_reason(home.path):
         log.warning("this centre refuses uploaded apps, and uploaded tasks with evaluation.centre_every: %s", reason)

@@ -10,15 +10,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping
 
-from fl.aggregation._wait_rule import Availability, Decision, Requirement, Wait, decide
+from fl.aggregation.waiting.wait_rule import Availability, Decision, Requirement, Wait, decide
 from fl.causes import Cause
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
-from fl.protocol import _room
+from fl.protocol import pod_room
 from fl.protocol.approval import is_pending
 from fl.protocol.hours import Spans, next_s
 from fl.protocol.tags import Tag, has_tag
-from fl.system._backoff import backoff_s
+from fl.system.backoff import backoff_s
 from server.scheduler.stored_wait import MAX_STORED_SITES, StoredWait
 
 FIRST_DELAY_S, LONGEST_DELAY_S = 5.0, 3600.0
@@ -76,8 +76,8 @@ class WaitCondition:
         absent = {}
         if event.cause == "sites" or not spans:
             cause = "sites"
-            absent = {site: event.reason_of(site) if site in fleet.online else _room.OFFLINE for site in closed}
-            absent |= dict.fromkeys(fleet.revoked.intersection(closed), _room.REVOKED)
+            absent = {site: event.reason_of(site) if site in fleet.online else pod_room.OFFLINE for site in closed}
+            absent |= dict.fromkeys(fleet.revoked.intersection(closed), pod_room.REVOKED)
         until_s = event.resume_by_s or None
         if isinstance(decision, Wait) and cause == "training_window":
             until_s = decision.until_s
@@ -89,7 +89,7 @@ class WaitCondition:
             since_s=event.since_s,
             until_s=None if is_over else until_s,
             is_over=is_over or (may_time_out and 0 < event.resume_by_s <= now_s),
-            outage=_room.describe(absent),
+            outage=pod_room.describe(absent),
         )
 
     def _decide(self, spans: Mapping[str, Spans | None], pending: int, now_s: float) -> Decision:

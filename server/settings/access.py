@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
 from fl.config import unknown
-from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
+from fl.config.bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.system.files import read_secret
 

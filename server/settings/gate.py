@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fl.config import load, to_dict
-from fl.config._bounds import ShareOrCount, check_bounds
+from fl.config.bounds import ShareOrCount, check_bounds
 from fl.config.toml import read_toml
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound, bounds_of

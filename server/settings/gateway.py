@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated
 
-from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
+from fl.config.bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 MIB = 1024 * 1024

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal, get_args
 
-from fl._notify.settings import EmailConfig, WebhookConfig
-from fl.config._bounds import Range, check_bounds
-from fl.config._lines import is_one_line
+from fl.config.bounds import Range, check_bounds
+from fl.config.lines import is_one_line
 from fl.errors import ConfigError
+from fl.notify.settings import EmailConfig, WebhookConfig
 
 Kind = Literal[
     "run.ended",

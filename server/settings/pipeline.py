@@ -12,14 +12,14 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
-from fl.config import _keys, _keys_of, check_range, check_site_name, dotted, load, located, names, to_dict
-from fl.config._bounds import Range, check_bounds
-from fl.config._lines import check_line
+from fl.config import _keys_of, check_range, check_site_name, dotted, key_matching, load, located, names, to_dict
+from fl.config.bounds import Range, check_bounds
+from fl.config.lines import check_line
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
-from fl.runfile import DataSection, RunConfig, _tables
-from fl.runfile._written import is_stored
+from fl.runfile import DataSection, RunConfig, raw_tables
 from fl.runfile.masking import with_default_masking
+from fl.runfile.written import is_stored
 from fl.serving.release import MAX_SHADOW_S, Limits
 from fl.system.text import counted
 from server.settings.gate import AS_TRAINED, Gate
@@ -128,9 +128,9 @@ class PipelineConfig:
     file's directory. Responses have each file's SHA-256 instead."""
 
     def __post_init__(self) -> None:
-        for key, keys in (("run", _tables.own_keys(RunConfig, self.run or {})), ("gate", _keys_of(Gate))):
+        for key, keys in (("run", raw_tables.own_keys(RunConfig, self.run or {})), ("gate", _keys_of(Gate))):
             with located(key):
-                object.__setattr__(self, key, _keys.respelled(getattr(self, key), keys))
+                object.__setattr__(self, key, key_matching.respelled(getattr(self, key), keys))
         if not all(isinstance(text, str) for text in (self.code or {}).values()):
             raise ConfigError("code must map the path of each file to its content in Base64")
         check_line("description", self.description, MAX_DESCRIPTION)
@@ -194,7 +194,9 @@ class PipelineConfig:
             ConfigError: If it is not a valid run file.
         """
         with located("run"):
-            return None if self.run is None else with_default_masking(RunConfig.from_dict(_tables.deployed(self.run)))
+            return (
+                None if self.run is None else with_default_masking(RunConfig.from_dict(raw_tables.deployed(self.run)))
+            )
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> PipelineConfig:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from fl.config import load, names
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.errors import ConfigError
 
 ALL_PROJECTS = "*"

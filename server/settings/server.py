@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from fl.config import check_range
-from fl.config._bounds import PositiveInt, Range, check_bounds
+from fl.config.bounds import PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 from fl.link.address import check_address
 from server.settings.gateway import GatewayConfig

@@ -20,7 +20,7 @@ from sqlalchemy import bindparam, select
 from sqlalchemy.orm import Session
 
 from fl.errors import FLError
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.store.tables import Audit
 
 Via = Literal["cli", "api", "web", "controller", "gateway"]

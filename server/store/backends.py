@@ -21,8 +21,8 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from fl.errors import ConfigError, StorageError
-from fl.system import installing
 from fl.system.files import read_secret
+from fl.system.installation import installing
 from server.store._outages import is_outage
 
 BUSY_MS = 15_000

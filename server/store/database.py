@@ -19,7 +19,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session as Session  # for the annotations of pages, which pass it to views
 
 from fl.errors import ConfigError, StorageError
-from fl.system import _liveness
+from fl.system.processes import liveness
 from server._revision import REVISION as REVISION
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
 from server.store.migrations import schema
@@ -190,7 +190,7 @@ def wait_for_store(open_store: Callable[[], Store]) -> None:
     last_message = ""
     while True:
         try:
-            with _liveness.long_step("migration"):
+            with liveness.long_step("migration"):
                 open_store().close()
         except StorageError as err:
             if not _is_outage(err):

@@ -1,4 +1,4 @@
-"""Stores the encrypted drafts of the dashboard's forms (``fl._web.drafts``)."""
+"""Stores the encrypted drafts of the dashboard's forms (``fl.web.drafts``)."""
 
 from __future__ import annotations
 

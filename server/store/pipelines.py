@@ -11,9 +11,9 @@ from typing import Any
 from sqlalchemy import Select, bindparam, delete, select
 from sqlalchemy.orm import Session
 
-from fl.config import uploads
 from fl.errors import BusyError
-from fl.system import state_directory
+from fl.projects import uploads
+from fl.system.files import state_directory
 from server.store import audit
 from server.store.audit import Actor
 from server.store.tables import Execution, Pipeline, StageRun

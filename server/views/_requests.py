@@ -14,9 +14,9 @@ from pathlib import Path
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.journal._live import STAGE_NAMES
-from fl.protocol._activity import State
-from fl.protocol._room import AWAITED
+from fl.journal.live import STAGE_NAMES
+from fl.protocol.activity import State
+from fl.protocol.pod_room import AWAITED
 from fl.report.formatting import seconds
 from server import _activity
 from server._activity import SiteRequest

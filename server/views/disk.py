@@ -19,7 +19,7 @@ from fl.journal.app_run import REPLAY, AppRun, _output_directory
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS
 from fl.runfile.sections import JournalConfig
-from fl.system import disk
+from fl.system.files import disk
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.tables import Round, Run

@@ -10,8 +10,8 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import Session
 
-from fl.config import uploads
 from fl.errors import ConfigError, InputError
+from fl.projects import uploads
 from server.settings.pipeline import kept_values
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun

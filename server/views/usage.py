@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import Subquery, case, func, select
 from sqlalchemy.orm import Session
 
-from fl.report import _cost
+from fl.report import costing
 from fl.report.prices import NO_PRICES, Prices
 from server.store import _usage, run_traffic
 from server.store.tables import Counter, RoundReply, Run, Site
@@ -50,7 +50,7 @@ class Amount:
 
     @property
     def _cost_text(self) -> str:
-        return _cost.describe(self.cost, self.currency, self.cost_note)
+        return costing.describe(self.cost, self.currency, self.cost_note)
 
     @property
     def _has_time(self) -> bool:
@@ -146,7 +146,7 @@ def _amount(sums: Sequence[Any], down: int | None, prices: Prices) -> Amount:
     if wall_s is None:
         coverage = "none"
         gpu_s = None
-    cost, cost_note = _cost.Usage(
+    cost, cost_note = costing.Usage(
         energy_j=energy_j,
         gpu_s=gpu_s,
         cpu_s=cpu_s,

@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 from collections.abc import Iterable, Iterator
 
-from fl.journal._live import STAGE_NAMES
+from fl.journal.live import STAGE_NAMES
 from fl.report.formatting import seconds
 from fl.report.render.timeline import _Axis
 from server.scheduler._timing import Attempt

@@ -14,10 +14,10 @@ from typing import Annotated, Any, Literal
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
 from fl.errors import InputError
 from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
+from fl.web.forms import State
 from server.actions.authorisation import server_config
 from server.actions.projects import MAX_DESCRIPTION
 from server.actions.users import MAX_TOKEN_DAYS, SUBMIT_CODE, TOKEN_DAYS, find_user

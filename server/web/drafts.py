@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from fl._web.drafts import LIFETIME_S, MAX_DRAFTS, Drafts
+from fl.web.drafts import LIFETIME_S, MAX_DRAFTS, Drafts
 from server.store import Store, form_drafts
 
 

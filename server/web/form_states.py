@@ -1,11 +1,11 @@
-"""What each form assumes (``fl._web.forms``). A template calls these as ``assumed``, and its route does too."""
+"""What each form assumes (``fl.web.forms``). A template calls these as ``assumed``, and its route does too."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from fl._web.forms import State
-from fl._web.layout import when
+from fl.web.forms import State
+from fl.web.layout import when
 from server.views.model.models import AliasRow, TokenRow, UserRow
 from server.views.model.releases import ReleaseRow
 from server.views.pipelines import ExecutionRow, PipelineRow

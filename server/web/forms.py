@@ -1,4 +1,4 @@
-"""The dashboard's use of ``fl._web.forms``: authenticates a form, and applies it once.
+"""The dashboard's use of ``fl.web.forms``: authenticates a form, and applies it once.
 
 A route declares its form with the role that it needs, and makes its change in ``apply``::
 
@@ -22,8 +22,8 @@ from typing import Annotated
 from fastapi import Depends, Request
 from fastapi.responses import Response
 
-from fl._web.answers import Answer
-from fl._web.forms import Form, State
+from fl.web.answers import Answer
+from fl.web.forms import Form, State
 from server.actions.idempotency import Idempotency
 from server.api.auth import CurrentUser, check_csrf, current_user
 from server.api.context import Context, context_of

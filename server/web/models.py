@@ -8,11 +8,11 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
 from fl.errors import FLError
 from fl.metrics import APPROXIMATE_AUROC, main_metric
 from fl.report import formatting
 from fl.report.render.view import sorted_metrics
+from fl.web.forms import State
 from server.api.context import context_of
 from server.api.routes.models import check_alias
 from server.store import audit

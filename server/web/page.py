@@ -14,13 +14,13 @@ from fastapi import Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
 from markupsafe import Markup
 
-from fl._web import layout
-from fl._web.forms import Form, HiddenFields, StaleFormError
-from fl._web.layout import when as when
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
 from fl.report import formatting
 from fl.report.render.page import environment as report_environment
+from fl.web import layout
+from fl.web.forms import Form, HiddenFields, StaleFormError
+from fl.web.layout import when as when
 from server.api.auth import SAFE_METHODS, CurrentUser, address_of, current_user, signed_in
 from server.api.context import context_of
 from server.api.errors import ForbiddenError, SignInError

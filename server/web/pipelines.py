@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
 from fl.report import formatting
+from fl.web.forms import State
 from server.api.context import context_of
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig
 from server.store.database import Session

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
+from fl.web.forms import State
 from server.api.context import context_of
 from server.store.database import Session
 from server.store.releases import CANARY_PHASE, ENDED

@@ -11,9 +11,8 @@ from typing import Annotated, Any, Literal
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
 from fl.aggregation.private import describe_guarantee
-from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind, is_masked
+from fl.config.run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind, is_masked
 from fl.errors import FLError, InputError
 from fl.metrics import CLIPPED_LOSS
 from fl.report import diagnostics, formatting
@@ -24,6 +23,7 @@ from fl.report.export import table_file_names
 from fl.report.facts import Outcome
 from fl.report.render import charts, view
 from fl.report.summary import RunSummary
+from fl.web.forms import State
 from server.api import run_output
 from server.api.context import Context, context_of
 from server.api.routes import _run_files

@@ -11,12 +11,12 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Form, Query, Request
 from fastapi.responses import Response
 
-from fl._web.forms import State
 from fl.config import unknown
-from fl.config._run_kinds import CATEGORY_TITLES
+from fl.config.run_kinds import CATEGORY_TITLES
 from fl.config.toml import parse_toml
 from fl.errors import FLError, InputError
-from fl.runfile import RunConfig, _tables
+from fl.runfile import RunConfig, raw_tables
+from fl.web.forms import State
 from server import journals
 from server.actions.authorisation import server_config
 from server.actions.idempotency import AlreadySubmittedError
@@ -224,7 +224,7 @@ def start_run(
         entered = {"file": file, "project": project, "priority": priority, "sites": sites, "start": start}
         entered |= {"dataset": dataset, "purpose": purpose, "tags": tags, "note": note}
         return _run_form(request, current, entered, err)
-    notes = ["The run was submitted", _tables.ignored_note(tables)]
+    notes = ["The run was submitted", raw_tables.ignored_note(tables)]
     return redirect_with_message(f"/runs/{name}", "; ".join(filter(None, notes)) + ".")
 
 

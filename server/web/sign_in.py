@@ -7,8 +7,8 @@ from typing import Annotated
 from fastapi import APIRouter, Form, Request
 from fastapi.responses import RedirectResponse, Response
 
-from fl._web.drafts import waiting_page
 from fl.errors import FLError
+from fl.web.drafts import waiting_page
 from server.actions import sign_in_links
 from server.api.auth import address_of, check_csrf, check_origin, cookie_name, signed_in
 from server.api.context import context_of

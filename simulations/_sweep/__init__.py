@@ -9,7 +9,7 @@ from pathlib import Path
 from fl import console
 from fl.errors import JournalError
 from fl.journal.event_log import EVENTS, load_state
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 from simulations import _effects, sources
 from simulations._inputs import Inputs
 from simulations._sweep.pool import Failed, Run, execute_runs

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 
 from fl.errors import FLError
-from fl.system.portable import CPU_LIMIT_VARIABLE, allowed_cpus, cpu_count, pin_to_cpus
+from fl.system.machine.portable import CPU_LIMIT_VARIABLE, allowed_cpus, cpu_count, pin_to_cpus
 from simulations import sources
 from simulations.engine._worker_pool import Crash, WorkerPool
 from simulations.engine.process import WorkerProcess

@@ -14,19 +14,19 @@ from fl.arrays import F64, I64, ArrayFile, Arrays
 from fl.errors import ConfigError, JournalError, RunError
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
-from fl.metrics import _examples, diagnostic, pooled
+from fl.metrics import diagnostic, example_parts, pooled
 from fl.system.files import write_atomic
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.data import batches, class_counts, fingerprints
-from fl.tasks.data._loading import loaders
 from fl.tasks.data.holdout_marks import require_applied
-from fl.tasks.interface import _opt_in
-from fl.tasks.interface._trainer import Feature
+from fl.tasks.data.loading import loaders
+from fl.tasks.interface import opt_in
 from fl.tasks.interface.site import use_site
+from fl.tasks.interface.trainer import Feature
 from fl.tasks.personalisation.site import stored_model
-from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult, evaluate, evaluate_at_site
+from fl.tasks.trainer.selection import trainer_of
 from fl.tasks.weights.frozen import local_names
 from fl.worker.state_versions import StateVersions
 from fl.workflows import standardisation
@@ -108,7 +108,7 @@ def metric_names(plan: Plan) -> tuple[str, ...]:
         return asked
     if isinstance(task, TabularData) and not task.classes:
         return tuple(dict.fromkeys([*asked, *pooled.REGRESSION_METRICS]))
-    if _opt_in.uses(task, "evaluate") or not _is_classifier(task, next(subsets.sites(plan.scenario, task))):
+    if opt_in.uses(task, "evaluate") or not _is_classifier(task, next(subsets.sites(plan.scenario, task))):
         return asked
     # A custom task's own metric keeps its definition, even if it has the name of a built-in one.
     own_tables = {diagnostic.TABLE_OF.get(name) for name in asked} if overrides(task, "ratio_metrics") else set()
@@ -165,7 +165,7 @@ def evaluate_trial(
 
 
 def _with_scores(test: Callable[[], EvaluationResult]) -> Tested:
-    with _examples.collecting(wants_values=False) as examples:
+    with example_parts.collecting(wants_values=False) as examples:
         examples.wants_scores = True
         result = test()
     return Tested(result.num_examples, result.metrics, sums=result.sums, scores=examples.scores)

@@ -14,8 +14,8 @@ from fl.data import data_warnings
 from fl.errors import FLError, JournalError
 from fl.report.formatting import names as listed
 from fl.report.summary import group_by_message
-from fl.runfile._effects import NO_EFFECT
-from fl.system import _nvml_check
+from fl.runfile.ineffective_keys import NO_EFFECT
+from fl.system.gpu import nvml_check
 from fl.tasks.trainer.loop import EvaluationResult
 from simulations.engine import _isolation
 from simulations.engine.ray.connection import RayOptions
@@ -31,7 +31,7 @@ RUNS = "runs"
 """The subdirectory with one journal per run, which ``fl sim report`` reads as a sweep."""
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def compare_baselines(
     scenario: Scenario,
     directory: Path | str,

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from fl.commands._options import Overrides as Overrides
+from fl.commands.options import Overrides as Overrides
 from simulations.scenario import shipped
 
 

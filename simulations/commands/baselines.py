@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsCsv, AsJson
+from fl.commands.options import AsCsv, AsJson
 from fl.config import unknown
 from fl.errors import ConfigError
 from fl.report.formatting import names, plural
-from fl.system import _nvml_check
 from fl.system.files import timestamped_path
+from fl.system.gpu import nvml_check
 from simulations import sources
 from simulations.commands._options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_options
@@ -30,7 +30,7 @@ MAX_SITES = 8
 MAX_WARNINGS = 10
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def baselines(
     what: Source,
     out: Annotated[

@@ -10,9 +10,9 @@ from fl.flower.strategy_factory import _preview_warnings, create_aggregator
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
-from fl.runfile._effects import with_task_directions
+from fl.runfile.ineffective_keys import with_task_directions
 from fl.tasks import registry
-from fl.tasks._user_code._outline import of_task
+from fl.tasks.user_code.outline import of_task
 from simulations import _effects, _site_count
 from simulations._inputs import Inputs
 from simulations.deployment_note import deployment_note

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsCsv, AsJson
+from fl.commands.options import AsCsv, AsJson
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.report.csv_format import table_csv

@@ -16,7 +16,7 @@ from fl.errors import JournalError, RunError
 from fl.journal.checkpoint import MODEL
 from fl.journal.event_log import EVENTS
 from fl.system.files import timestamped_path
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 from fl.system.text import counted
 from simulations.outcome import Outcome
 from simulations.sources import RUNS

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, JournalDirectory
+from fl.commands.options import AsJson, JournalDirectory
 from fl.system.files import check_exists
 from simulations.progress import show_progress
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import OpenBrowser
+from fl.commands.options import OpenBrowser
 from fl.report.formatting import plural
 from simulations.commands._options import Direction, Journals, Metric
 

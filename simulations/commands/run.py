@@ -14,16 +14,16 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.config import to_dict
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, FLError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, load_state
 from fl.report.summary import NewWarnings, group_by_message
-from fl.system import _nvml_check
 from fl.system.files import check_exists
+from fl.system.gpu import nvml_check
 from fl.workflows.analytics import RESULT
 from simulations import _more_rounds, sources
 from simulations import scenario as scenarios
@@ -54,7 +54,7 @@ class Backend(enum.StrEnum):
     RAY = "ray"
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def run(
     what: Annotated[
         str,
@@ -296,7 +296,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         rows = [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))]
         console.print_table(["", ""], rows)
         if summary.evidence:
-            from fl.report._evidence import tables
+            from fl.report.evidence import tables
 
             tables.print_evidence(summary.evidence)
     if is_query:

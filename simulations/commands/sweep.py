@@ -11,13 +11,13 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import ConfigError, FLError, UnreachableError
 from fl.report.formatting import names, plural, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, group_by_message
-from fl.runfile._sweep import parse_seeds as parse_seeds
-from fl.system import _nvml_check
+from fl.runfile.sweep import parse_seeds as parse_seeds
 from fl.system.files import timestamped_path
+from fl.system.gpu import nvml_check
 from simulations import _effects, sources
 from simulations._sweep import run_variants
 from simulations._sweep.pool import Failed
@@ -31,7 +31,7 @@ class SweepError(FLError):
     """Some runs of a sweep failed; the others completed."""
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def sweep(
     what: Source,
     out: Annotated[

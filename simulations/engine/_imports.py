@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from fl.config._project import imports
+from fl.projects import imports
 
 
 def local_modules(root: Path, names: Iterable[str], *, skipped: Collection[str] = ()) -> dict[str, Path]:

@@ -18,21 +18,21 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fl.config import plugins
-from fl.config._project.script import is_script
+from fl.disclosure.bundle_source import causes_of
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
+from fl.projects import plugins
+from fl.projects.script import is_script
 from fl.queries.evaluation import SelfEvaluating
 from fl.runfile import RunConfig
-from fl.system import _command_line
-from fl.system._bundle_source import causes_of
-from fl.system._file_errors import paths_in, writing
-from fl.system._trees import remove_tree
-from fl.system.extras import import_torch
+from fl.system.current_task import command_line
+from fl.system.files.file_errors import paths_in, writing
+from fl.system.files.trees import remove_tree
+from fl.system.installation.extras import import_torch
 from fl.tasks.base import Site, Task
-from fl.tasks.interface._site_hooks import around_sites
-from fl.tasks.registry._naming import MEMORY
-from fl.tasks.runtime import _work_directory, scratch
+from fl.tasks.interface.site_hooks import around_sites
+from fl.tasks.registry.naming import MEMORY
+from fl.tasks.runtime import scratch, work_directory
 
 if TYPE_CHECKING:
     from simulations.engine._scripts import ScriptSites
@@ -70,9 +70,9 @@ class _Project:
         if self.work_directories is not None:
             root = directory.with_name(f"{site.id}.work")
             if root not in self.work_directories:
-                _work_directory.renew(root, site.data_dir)
+                work_directory.renew(root, site.data_dir)
                 self.work_directories.add(root)
-            name = site.work_dir.name if site.work_dir else _work_directory.FILES  # a baseline has its own
+            name = site.work_dir.name if site.work_dir else work_directory.FILES  # a baseline has its own
             object.__setattr__(site, "work_dir", root / name)  # a trial has other directories
         with self.scripts.placed(site, directory) if self.scripts else self._request_in(directory):
             yield
@@ -159,7 +159,7 @@ def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None
     """
     name = config.task["name"]
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_command_line.hidden(is_requested(config)))
+        stack.enter_context(command_line.hidden(is_requested(config)))
         is_custom = ":" in name and not is_script(name) and not isinstance(task, SelfEvaluating)
         if task is not None and is_custom and is_requested(config) and not site_variables():
             stack.enter_context(_separating(task, may_stay=bool(config.run.keep_loaded) and not config.privacy))
@@ -250,7 +250,7 @@ def written_file() -> str | None:
         return None
     project, root = current
     paths = ("/".join(path.relative_to(root).parts[1:]) for path in root.rglob("*") if path.is_file())
-    unwritten = {*project.files, _work_directory.VERSION}
+    unwritten = {*project.files, work_directory.VERSION}
     return min((path for path in paths if path not in unwritten), default=None)
 
 

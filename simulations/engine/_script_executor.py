@@ -8,7 +8,7 @@ import contextvars
 from collections.abc import Iterator, Sequence
 
 from fl.protocol.port import Reply
-from fl.tasks._script import kept
+from fl.tasks.script import loaded_script
 from simulations.engine._scripts import ScriptSites
 from simulations.engine.config import EngineConfig
 from simulations.engine.work import Executor, Model, SimulatedJob
@@ -25,7 +25,7 @@ def create(scripts: ScriptSites, sequential: Executor, engine: EngineConfig) -> 
 class _Threads:
     """An ``Executor`` that answers at most ``workers`` jobs at once."""
 
-    def __init__(self, sequential: Executor, workers: int, processes: kept.Processes) -> None:
+    def __init__(self, sequential: Executor, workers: int, processes: loaded_script.Processes) -> None:
         self.name = f"{workers} scripts at once"
         self.chunk = 8 * workers
         self._sequential = sequential

@@ -8,10 +8,10 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
-from fl.system.portable import cpu_count
-from fl.tasks._script import kept
+from fl.system.machine.portable import cpu_count
 from fl.tasks.base import Site
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.script import loaded_script
 from simulations.engine import script_gpus
 
 MAX_KEPT = 8
@@ -33,7 +33,7 @@ class ScriptSites:
     def __init__(self, training: TrainingConfig, workers: int | None, *, may_stay: bool) -> None:
         gpus = script_gpus.visible() if training.device in ("auto", "cuda") else []
         self.default_workers = len(gpus) or max(1, cpu_count() // training.cpu_threads)
-        self.processes = kept.Processes(max(MAX_KEPT, len(gpus)))
+        self.processes = loaded_script.Processes(max(MAX_KEPT, len(gpus)))
         self._may_stay = may_stay
         self._gpus = None
         if gpus:
@@ -44,10 +44,10 @@ class ScriptSites:
     def placed(self, site: Site, directory: Path) -> Iterator[None]:
         """Let a site's script use this directory during the block, and a log beside it."""
         log = directory.with_name(f"{site.id}.log")
-        place = kept.Place(processes=self.processes, directory=directory, may_stay=self._may_stay, log=log)
+        place = loaded_script.Place(processes=self.processes, directory=directory, may_stay=self._may_stay, log=log)
         with contextlib.ExitStack() as stack:
             if self._gpus:
                 stack.enter_context(self._gpus.request(directory))
                 place = dataclasses.replace(place, assign_gpus=self._gpus.assign)
-            stack.enter_context(kept.placed(place))
+            stack.enter_context(loaded_script.placed(place))
             yield

@@ -21,10 +21,10 @@ import numpy as np
 import torch
 
 from fl.errors import FaultError
-from fl.tasks._user_code import code, late_imports
-from fl.tasks._user_code.snapshots import arrays, parts
-from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Site, Task
+from fl.tasks.user_code import code, late_imports
+from fl.tasks.user_code.snapshots import arrays, parts
+from fl.tasks.user_code.snapshots.walk import Snapshot
 from simulations.engine.flower.seeding import preserve_global_state
 
 COPIES_BYTES = 32 << 20

@@ -18,8 +18,8 @@ from fl import disclosure
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.protocol.operations import CountClasses, computes, operation_of
 from fl.protocol.port import Request
-from fl.tasks._user_code._outline import OWN_PACKAGES
 from fl.tasks.base import Site, Task
+from fl.tasks.user_code.outline import OWN_PACKAGES
 from simulations.engine import _isolation
 
 TRACEBACK, LOCATION = "Traceback (most recent call last):\n", " (at "

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Task
+from fl.tasks.user_code.snapshots.walk import Snapshot
 from simulations.world.attacks import PoisonedTask
 from simulations.world.pooled import PooledTask
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, ClassVar, Literal
 
-from fl.config._bounds import PositiveInt, Range, check_bounds
+from fl.config.bounds import PositiveInt, Range, check_bounds
 
 Mode = Literal["auto", "sequential", "pool", "vectorised"]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from fl.system import _cuda_probe
+from fl.system.gpu import cuda_probe
 
 USED_BEFORE_FORK = "this process has initialised CUDA or autograd's GPU threads, which do not survive a fork"
 
@@ -18,17 +18,17 @@ USED_BEFORE_FORK = "this process has initialised CUDA or autograd's GPU threads,
 def has_gpus() -> bool:
     """Return whether torch is imported and sees a GPU whose driver starts."""
     torch: Any = sys.modules.get("torch")
-    return torch is not None and torch.cuda.device_count() > 0 and not _cuda_probe.examine().driver_error
+    return torch is not None and torch.cuda.device_count() > 0 and not cuda_probe.examine().driver_error
 
 
 def can_fork(device: str = "cuda") -> bool:
     """Return whether a fork of this process could train on a device."""
-    return not has_gpus() or _cuda_probe.can_train_in_fork(device)
+    return not has_gpus() or cuda_probe.can_train_in_fork(device)
 
 
 def select_gpu(worker: int) -> None:
     """Assign each worker a GPU if there are several."""
     import torch
 
-    if (count := _cuda_probe.count_usable()) > 1:
+    if (count := cuda_probe.count_usable()) > 1:
         torch.cuda.set_device(worker % count)

@@ -15,7 +15,7 @@ from fl.arrays import F32, vector_of
 from fl.data import data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.protocol.port import Reply
-from fl.tasks.data._loading import training_set
+from fl.tasks.data.loading import training_set
 from fl.tasks.interface.site import use_site
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import Layout
 from fl.errors import TaskError
-from fl.system import _cuda_probe
-from fl.system.portable import cpu_count
+from fl.system.gpu import cuda_probe
+from fl.system.machine.portable import cpu_count
 from fl.tasks.base import Task
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime.device import choose, suppress_unused_gpus_warning
@@ -23,7 +23,7 @@ from simulations.world.pooled import PooledTask
 if TYPE_CHECKING:
     import torch
 
-    from fl.tasks._user_code.snapshots.walk import Snapshot
+    from fl.tasks.user_code.snapshots.walk import Snapshot
     from simulations.engine.vectorised.executor import Vectorised
     from simulations.engine.vectorised.program import Program
 
@@ -111,7 +111,7 @@ class ExecutorFactory:
 
     def snapshot(self, *, copies_bytes: int = TRIAL_COPIES_BYTES) -> Snapshot:
         """The task's Python-side state, with torch's global hooks and the values that sites have of their own."""
-        from fl.tasks._user_code.snapshots.walk import Snapshot
+        from fl.tasks.user_code.snapshots.walk import Snapshot
         from simulations.engine.vectorised.support import global_hooks
 
         task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task
@@ -180,7 +180,7 @@ class ExecutorFactory:
     def processors(self) -> int:
         """Return how many processes can train at once without competing for cores or GPUs."""
         if self.device.type == "cuda":
-            return max(1, _cuda_probe.count_usable())
+            return max(1, cuda_probe.count_usable())
         if self.device.type != "cpu":
             return 1
         return max(1, cores() // self.training.cpu_threads)

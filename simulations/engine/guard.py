@@ -16,7 +16,7 @@ from fl.protocol.port import Failure, Reply
 from simulations.engine.work import Executor, Model, SimulatedJob, groups
 
 if TYPE_CHECKING:
-    from fl.tasks._user_code.snapshots.walk import Snapshot
+    from fl.tasks.user_code.snapshots.walk import Snapshot
 
 log = logging.getLogger(__name__)
 

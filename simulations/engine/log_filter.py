@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Iterator
 
 from fl.data import data_warnings
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 from simulations.engine._task_errors import LOCATION, TRACEBACK
 
 LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
@@ -47,8 +47,8 @@ class _DuplicateFilter(logging.Filter):
             kind = (stack, last.partition(":")[0])
         elif LOCATION in text and hasattr(record, "site"):
             kind = (record.msg, text.rpartition(LOCATION)[2])
-        elif _assigned_gpu.LOG_PREFIX in text:  # all sites have the same GPU
-            kind = _assigned_gpu.LOG_PREFIX
+        elif assigned_gpu.LOG_PREFIX in text:  # all sites have the same GPU
+            kind = assigned_gpu.LOG_PREFIX
         if kind in self._seen:
             return False
         self._seen.add(kind)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 
-from fl.system.portable import glibc_function
+from fl.system.machine.portable import glibc_function
 
 TRIM_BYTES = 16 << 20
 """Free memory is returned to the operating system after this many bytes of updates."""

@@ -25,7 +25,7 @@ import numpy as np
 
 from fl.arrays import F32, Layout, VectorArrays, vector_of
 from fl.protocol.port import Failure, Reply
-from fl.system import _forks
+from fl.system.machine import forks
 from fl.updates.half_precision import HalfArrays
 from simulations.engine import cuda
 from simulations.engine._worker_pool import Crash, ServedProcess, Worker, WorkerPool
@@ -202,11 +202,11 @@ class Pool:
     def _receive(self) -> list[tuple[_Worker, Any]]:
         """Wait for a message of any busy worker."""
         busy = [worker for worker in self._workers if worker.pending]
-        watch = _forks.DeadlockWatch()
-        while not (messages := list(self._workers.receive(busy, _forks.POLL_S))):
+        watch = forks.DeadlockWatch()
+        while not (messages := list(self._workers.receive(busy, forks.POLL_S))):
             if watch.poll([worker.pid for worker in busy]):
-                _forks.record_deadlock()
-                raise _NoWorkersError(_forks.DEADLOCKED)
+                forks.record_deadlock()
+                raise _NoWorkersError(forks.DEADLOCKED)
         return messages
 
     def _replace(self, worker: _Worker, crash: Crash) -> None:
@@ -215,7 +215,7 @@ class Pool:
         The order is preserved, because a worker whose slots are full of later replies would deadlock.
         """
         log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, crash.status)
-        if not self._fork_server and (obstacle := _forks.obstacle()):
+        if not self._fork_server and (obstacle := forks.obstacle()):
             raise _NoWorkersError(obstacle)
         unfinished = worker.unfinished()
         successor = self._workers.ensure(worker.number)

@@ -18,7 +18,7 @@ from multiprocessing import reduction
 from multiprocessing.connection import Connection
 from typing import Any, TypeVar
 
-from fl.system import _forks, random_state
+from fl.system.machine import forks, random_state
 
 T = TypeVar("T")
 Target = Callable[[Connection], None]
@@ -40,7 +40,7 @@ def is_fork_safe() -> bool:
 
 def _fork_obstacle() -> str:
     """Return why ``is_fork_safe`` is false. On macOS, Accelerate and the Objective-C runtime can crash in a fork."""
-    return FORK_IS_UNSAFE if sys.platform == "darwin" else _forks.obstacle()
+    return FORK_IS_UNSAFE if sys.platform == "darwin" else forks.obstacle()
 
 
 class WorkerProcess:
@@ -73,11 +73,11 @@ class WorkerProcess:
 
     def _receive(self) -> Any:
         """Wait for the child's next message. Raise ``EOFError`` if it has died or is deadlocked."""
-        watch = _forks.DeadlockWatch()
-        while not self.pipe.poll(_forks.POLL_S):
+        watch = forks.DeadlockWatch()
+        while not self.pipe.poll(forks.POLL_S):
             if watch.poll([self.pid]):
-                _forks.record_deadlock()
-                raise EOFError(_forks.DEADLOCKED)
+                forks.record_deadlock()
+                raise EOFError(forks.DEADLOCKED)
         return self.pipe.recv()
 
     def stop(self, grace_s: float | None = 0) -> str:

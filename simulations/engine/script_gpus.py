@@ -17,9 +17,9 @@ import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fl.tasks._script import kept
-from fl.tasks._script.command import Launch
-from fl.tasks.trainer._ranks import ALL_GPUS
+from fl.tasks.script import loaded_script
+from fl.tasks.script.command import Launch
+from fl.tasks.trainer.rank_processes import ALL_GPUS
 
 VARIABLE = "CUDA_VISIBLE_DEVICES"
 
@@ -50,7 +50,7 @@ class GpuPlaces:
         processes: The sites' processes.
     """
 
-    def __init__(self, gpus: Sequence[str], per_gpu: int, processes: kept.Processes) -> None:
+    def __init__(self, gpus: Sequence[str], per_gpu: int, processes: loaded_script.Processes) -> None:
         self._gpus = list(gpus)
         self._per_gpu = per_gpu
         self._processes = processes

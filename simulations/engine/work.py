@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fl.arrays import F32, Arrays, Layout
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.protocol.operations import NOT_TRAINING
 from fl.protocol.port import Reply, Request
 from fl.protocol.rounding import Rounding
@@ -152,10 +152,10 @@ class Executor(Protocol):
     """
 
     @property
-    def name(self) -> str: ...  # noqa: D102  # described above
+    def name(self) -> str: ...  # described above
 
     @property
-    def chunk(self) -> int: ...  # noqa: D102
+    def chunk(self) -> int: ...
 
     def execute(self, jobs: Sequence[SimulatedJob], model: Model | None) -> Iterable[Reply] | Iterator[Reply]:
         """Return the replies in job order.

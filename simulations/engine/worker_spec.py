@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from fl.runfile import RunConfig, options
-from fl.system import _command_line, _user_packages
+from fl.system import user_packages
+from fl.system.current_task import command_line
 from fl.tasks import hub, registry
 from fl.tasks.base import Site, Task
 from fl.tasks.registry.comparison import with_overrides
@@ -20,12 +21,12 @@ from simulations.world.pooled import PooledTask
 def create_task(config: RunConfig, search_path: Path | None, agreed: Mapping[str, Any] | None = None) -> Task:
     """Create a run's task; ``agreed`` overrides its options with those computed across sites, such as a scaling."""
     if search_path and ":" in config.task["name"]:
-        _user_packages.add_project(search_path)
+        user_packages.add_project(search_path)
     table = hub.with_downloaded_models(config.task, search_path or Path.cwd())
     is_isolated = _isolation.is_requested(config)
     if is_isolated and search_path:
         search_path = search_path.absolute()  # the base of the task's paths
-    with _command_line.hidden(is_isolated):
+    with command_line.hidden(is_isolated):
         return registry.create(table["name"], with_overrides(options(table), agreed or {}), search_path=search_path)
 
 

@@ -29,10 +29,10 @@ from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
 from fl.privacy.audit import Audit
 from fl.runfile import EvaluationConfig, JournalConfig, RoundConfig, RunConfig, options
-from fl.system import _nvml_check
+from fl.system.gpu import nvml_check
 from fl.tasks import registry, shards
 from fl.tasks.base import Site, Task
-from fl.tasks.data._loading import batch_keys, loaders, structure
+from fl.tasks.data.loading import batch_keys, loaders, structure
 from fl.tasks.trainer.loop import evaluate
 from fl.tasks.weights.frozen import Role
 from simulations.run import simulate
@@ -97,7 +97,7 @@ def audit(
     return Audit.of(scores_K, task.is_in_K, allowed_mu), (2 * terms.cost.rho) ** 0.5 / allowed_mu
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def simulate_noise_impact(config: RunConfig, *, sites: int, search_path: Path | None = None) -> dict[str, Any]:
     """Simulate a private run with and without noise, and return both models' exact metrics on held-out data."""
     task, found = registry.create(config.task["name"], options(config.task), search_path=search_path), dict[str, Any]()

@@ -15,19 +15,19 @@ from torch.utils.data import Subset
 from fl.aggregation import cohort
 from fl.aggregation.private import guaranteed_noisy_sites, terms_of
 from fl.arrays import ArrayFile, Arrays, Layout
-from fl.config._project.script import is_script
 from fl.errors import ConfigError, TaskError
 from fl.flower.strategy_factory import create_aggregator
 from fl.privacy.terms import Terms
+from fl.projects.script import is_script
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import use_site
-from fl.tasks.per_example._model import check_model, trained_names
-from fl.tasks.per_example._preflight import check_task
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.model import check_model, trained_names
+from fl.tasks.per_example.preflight import check_task
+from fl.tasks.per_example.records import Records
 from fl.tasks.trainer import loop, parameters
 from fl.worker import privacy
 from fl.workflows.central_evaluation import centre_evaluation

@@ -20,10 +20,10 @@ import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
 from fl import seeding
-from fl.aggregation import _history
-from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected
+from fl.aggregation.waiting import site_times
+from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import ConfigError, RunError, TaskError, TooFewSitesError
@@ -37,14 +37,14 @@ from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
-from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Site, Task
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.records import Records
 from fl.tasks.per_example.sums import clipped_update
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.trainer.selection import trainer_of
+from fl.tasks.user_code.snapshots.walk import Snapshot
 from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
@@ -181,7 +181,7 @@ class BatchedCohort:
         exchange, survivors = self._engine.exchange, []
         with checkpoint.open_model(exchange.journal) as model:
             exchange.sites.ask(opened.cohort, request, model)
-        window = ReplyWindow(exchange, opened.deadline_s, history_of=_history.of_training, needed=opened.quorum)
+        window = ReplyWindow(exchange, opened.deadline_s, history_of=site_times.of_training, needed=opened.quorum)
         for reply, waited_s in window.replies(request, opened.cohort):
             if reply.failure:
                 exchange.record_failure(reply, reply.failure, waited_s)

@@ -11,7 +11,7 @@ from fl.errors import ConfigError
 from fl.metrics import direction_hint, direction_of, reported_name
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
-from fl.system._json_types import to_json_types
+from fl.system.json_types import to_json_types
 from simulations.report import _folds
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found

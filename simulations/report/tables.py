@@ -11,7 +11,7 @@ from fl import console
 from fl.console import Table
 from fl.report import formatting
 from fl.report.best_round import BestRound
-from fl.runfile._effects import NO_EFFECT
+from fl.runfile.ineffective_keys import NO_EFFECT
 from simulations.outcome import PERSONALISED
 from simulations.report import _folds, phrases
 from simulations.report.comparison import Comparison

@@ -19,10 +19,10 @@ import numpy as np
 from fl import seeding
 from fl.arrays import F32
 from fl.config import check_range, load, unknown
-from fl.config._bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
+from fl.config.bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
 from fl.errors import TaskError
 from fl.tasks.base import Site, Task, has_fit
-from fl.tasks.data._loading import batch_keys, data_modules, loaders, structure
+from fl.tasks.data.loading import batch_keys, data_modules, loaders, structure
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -16,7 +16,7 @@ from typing import Annotated, Any, ClassVar
 
 from fl import seeding
 from fl.config import check_range, load, time_windows, unknown
-from fl.config._bounds import NonNegative, Positive, Range, check_bounds
+from fl.config.bounds import NonNegative, Positive, Range, check_bounds
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans
 from simulations.world.clock import START_TIME_S

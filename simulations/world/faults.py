@@ -6,7 +6,7 @@ import dataclasses
 from typing import Annotated, ClassVar
 
 from fl import seeding
-from fl.config._bounds import Range, Share, check_bounds
+from fl.config.bounds import Range, Share, check_bounds
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl.tasks.base import Site, Task
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.data.survey import Survey
 from fl.tasks.interface.site import use_site
 from simulations.world.population import Population

@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.protocol.hours import Spans
 from fl.protocol.operations import _COMPARE_BASELINE, _TRAIN_BASELINE, InitialStep, asks_for_update, operation_of
 from fl.protocol.port import Failure, Reply, Request

@@ -19,12 +19,12 @@ from fl.protocol.hours import Spans
 from fl.protocol.operations import ANALYSIS, InitialStep, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
-from fl.runfile import analysis_rules
-from fl.runfile._effects import check_methods
-from fl.tasks._user_code._outline import Outline
+from fl.runfile.ineffective_keys import check_methods
+from fl.runfile.rules import analysis_rules
 from fl.tasks.base import Site, Task
-from fl.tasks.interface import _opt_in
+from fl.tasks.interface import opt_in
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.user_code.outline import Outline
 from simulations.scenario import Scenario
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.clock import START_TIME_S
@@ -81,7 +81,7 @@ def build(scenario: Scenario, task: Task) -> tuple[SimulatedWorld, Task]:
             f"hostile.kind {hostile.kind} changes updates, which secure aggregation hides from the simulation",
             hint='kind = "label_flip", or "backdoor" with factor = 1.0',
         )
-    check_methods(config, Outline(opted_in=_opt_in.methods_of(task)))
+    check_methods(config, Outline(opted_in=opt_in.methods_of(task)))
     world = SimulatedWorld(
         population, equipment, scenario.faults, attackers, config.training, seed, num_rounds=config.run.rounds
     )

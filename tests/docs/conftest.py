@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from fl.system import ports
+from fl.system.network import ports
 from helm.tools import NoHelmError, program
 from tests.support.installed import installed
 from tests.support.sessions import Session

@@ -16,12 +16,12 @@ from edge.link import _upkeep
 from edge.runner import app_state_store, clientapp, site_state
 from edge.spool import _kept_replies, inbox, studies
 from edge.status import _work_directories
-from fl._web import drafts
 from fl.journal import run_log
 from fl.link import certificates, identity
-from fl.serving import _access_log, _credentials
-from fl.system import processes
-from fl.tasks.weights import _user_cache
+from fl.serving import access_log, credentials
+from fl.system.processes import supervision
+from fl.tasks.weights import user_cache
+from fl.web import drafts
 from server.actions import device_logins, idempotency, sign_in_links, users
 from server.api import limits
 from server.backup import writing
@@ -100,15 +100,15 @@ FIGURES = {
     "Pipeline history": [f"{pipelines.HISTORY_LIMIT} executions", days(pipelines.DELETED_HISTORY_S)],
     "Fleet history": [days(max(buckets.RETENTION_S.values()))],
     "Notification outbox": [days(outbox.RETENTION_S), f"{len(outbox.RETRY_DELAYS_S) + 1} attempts"],
-    "Centre's logs": [mib(processes.MAX_LOG_BYTES), mib(run_log.DEFAULT_MAX_BYTES)],
+    "Centre's logs": [mib(supervision.MAX_LOG_BYTES), mib(run_log.DEFAULT_MAX_BYTES)],
     "Centre's memory": [f"{limits.MAX_BUCKETS:,} clients"],
     "Scheduled backups": [
         f"keeps {CHART['backup']['keep']}",
         hours(writing._ABANDONED_AFTER_S),
         days(_expiry.MIN_BACKUP_AGE_S),
     ],
-    "Rollout state": [mib(processes.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
-    "Converted weights, unpacked bases": [days(_user_cache.KEPT_S)],
+    "Rollout state": [mib(supervision.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
+    "Converted weights, unpacked bases": [days(user_cache.KEPT_S)],
     "Approval of a study": [
         days(_upkeep.STUDY_IN_USE_S),
         days(_upkeep.APPROVAL_WARNING_S),
@@ -127,8 +127,8 @@ FIGURES = {
     "Unpacked apps and their packages": [f"{clientapp.MAX_UNPACKED_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
     "Work directories": [days(_work_directories.KEPT_S), f"{_work_directories.MAX_KEPT} directories"],
     "Spool": [days(inbox.RUN_KEPT_S), days(_kept_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
-    "Site's logs": [mib(processes.MAX_LOG_BYTES), mib(_access_log.MAX_BYTES), f"{_access_log.OLD_FILES} copies"],
-    "Model server's certificate": [f"{_credentials.EXPIRY_WARNING.days} days"],
+    "Site's logs": [mib(supervision.MAX_LOG_BYTES), mib(access_log.MAX_BYTES), f"{access_log.OLD_FILES} copies"],
+    "Model server's certificate": [f"{credentials.EXPIRY_WARNING.days} days"],
     "Identity Secret": [f"{MAX_LEDGER_BYTES >> 10} KiB"],
     "K3s and MicroK8s certificates": [days(_renewal.RENEW_BEFORE_S), f"{doctor.CERTIFICATE_DAYS} days"],
     "Pinned images": [f"{_pins.VERSIONS_KEPT} versions"],

@@ -10,7 +10,7 @@ import pytest
 from docs import make_reference
 from fl import errors
 from fl.config import field_docs
-from fl.flower.grid import FAILURES
+from fl.flower.grid.grid_sites import FAILURES
 from fl.runfile import RunConfig
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from fl.link import certificates
-from fl.system import ports
+from fl.system.network import ports
 from server.client import Client
 from tests.support import egress, pages
 from tests.support.sessions import (

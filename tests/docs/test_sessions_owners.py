@@ -8,7 +8,7 @@ from edge.approvals._gaps import of_code
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.protocol.operations import DescribeModel
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 from tests.support import approvals, egress, owner_console, pages
 from tests.support.sessions import READER, also_installed, steps
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from fl import AnalysisResult
-from fl.system import ports
+from fl.system.network import ports
 from tests.support import pages
 from tests.support.pretrained import pretrained
 from tests.support.sessions import also_installed, only_installed, steps, write_ward

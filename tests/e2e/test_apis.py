@@ -13,8 +13,8 @@ import tomli_w
 
 from fl import cli
 from fl.errors import UnreachableError
-from fl.system import ports
-from fl.system.processes import program
+from fl.system.network import ports
+from fl.system.processes.supervision import program
 from server.actions import users
 from server.client import Client
 from server.registry.registrar import Registrar

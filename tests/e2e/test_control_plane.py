@@ -19,7 +19,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
 from fl.runfile import RunConfig
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from server.store import Store
 from server.store.tables import Metric, Model, Round, RoundReply, Run
 from simulations import simulate

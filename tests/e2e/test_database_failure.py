@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from fl.journal.event_log import load_state
-from fl.system import ports
+from fl.system.network import ports
 from server.settings.gateway import GatewayConfig
 from server.store.backends import VARIABLE
 from tests.support import gates, real_centre

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fl.config import plugins
 from fl.journal.event_log import EVENTS
+from fl.projects import plugins
 from tests.support import failing_project
 from tests.support.up import Up, fl
 

@@ -8,7 +8,7 @@ import pytest
 import tomli_w
 
 from fl.journal.event_log import load_state
-from fl.system.processes import Restart
+from fl.system.processes.supervision import Restart
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl

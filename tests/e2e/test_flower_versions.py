@@ -24,7 +24,7 @@ RUN = {
 }
 START = """
 import pathlib, sys
-from fl.flower.wire._migration import migrate
+from fl.flower.wire.migration import migrate
 path = pathlib.Path(sys.argv[1])
 migrate(path)
 """

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 import yaml
 
-from fl.system import processes
+from fl.system.processes import supervision
 from tests.support.fleet import hosts, made
 from tests.support.fleet.acceptance_run import HostTest
 from tests.support.fleet.mirror import Mirror
@@ -70,7 +70,7 @@ def secrets_of(test, host):
     keys = [path.read_text() for path in files if path.is_file() and b"PRIVATE KEY-----" in path.read_bytes()[:50]]
     assert len(keys) > 3
     join_token = host.file("/var/lib/doubles/secret").read_text().strip()
-    add_user = [processes.program("fl"), "server", "user", "add", "ada", "--role", "admin"]
+    add_user = [supervision.program("fl"), "server", "user", "add", "ada", "--role", "admin"]
     access_token = subprocess.run(add_user, cwd=directory, capture_output=True, text=True, check=True).stdout.strip()
     assert (join_token[:4], access_token[:3]) == ("fl1.", "fl_")
     encoded = [base64.b64encode(text.encode()).decode() for text in (LOGIN, join_token)]

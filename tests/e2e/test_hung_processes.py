@@ -11,7 +11,8 @@ import httpx
 import psutil
 import pytest
 
-from fl.system import _liveness, ports
+from fl.system.network import ports
+from fl.system.processes import liveness
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of, processes_of_site
 
@@ -30,7 +31,7 @@ def health_port():
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, health_port):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(_liveness.LIMIT_ENV_VAR, str(LIMIT_S))
+        patch.setenv(liveness.LIMIT_ENV_VAR, str(LIMIT_S))
         centre = RealCentre(tmp_path_factory.mktemp("hung"), sites=0, control={"standby_after_s": 0})
         try:
             site = {"standby_after_s": 0}

@@ -5,8 +5,9 @@ import contextlib
 import pytest
 
 from fl.errors import InputError
-from fl.system import ports, processes
-from fl.system.processes import Group
+from fl.system.network import ports
+from fl.system.processes import supervision
+from fl.system.processes.supervision import Group
 from server.flower import certificates
 from server.processes import superlink
 from server.registry.flower_nodes import sync, unregister_unknown
@@ -24,7 +25,7 @@ def centre(tmp_path):
     with contextlib.ExitStack() as ends:
         group = ends.enter_context(Group())
         port = ports.free_port()
-        env = processes.environment(home=tmp_path / "flower")
+        env = supervision.environment(home=tmp_path / "flower")
         superlink.start(group, home=home.superlink, port=port, files=files, env=env)
         home.write_reach(f"{superlink.HOST}:{port}", files.ca)
         group.wait(lambda: superlink.is_healthy(port, files.ca), what="SuperLink", timeout_s=120, say=print)

@@ -13,8 +13,8 @@ import pytest
 import tomli_w
 
 from fl.journal.event_log import load_state
-from fl.system.digests import file_digest
 from fl.system.files import write_atomic
+from fl.system.files.digests import file_digest
 from server.client import Client
 from server.home import Home
 from server.store.backends import VARIABLE

@@ -18,8 +18,8 @@ from edge import supernode
 from edge.home import Home, SiteFile
 from edge.site import prepare
 from fl.flower.wire import access, bundles
-from fl.system import ports
-from fl.system.processes import Group
+from fl.system.network import ports
+from fl.system.processes.supervision import Group
 from server.processes import superlink
 from tests.support.centre import centre
 from tests.support.probe_apps import PROJECT

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from fl.system.processes import Restart
+from fl.system.processes.supervision import Restart
 from server.actions.users import UserActions
 from tests.support import live_pages
 from tests.support.browser import Watched, is_as_wide_as_the_screen, serious

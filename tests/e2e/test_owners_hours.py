@@ -14,7 +14,7 @@ import pytest
 import tomli_w
 
 from fl import cli
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic

@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from edge.runner import clientapp
-from fl.config import plugins
 from fl.flower.wire import bundles
+from fl.projects import plugins
 from tests.support.installed import installed
 from tests.support.probe_apps import PROJECT
 
@@ -58,7 +58,7 @@ def test_uploaded_code_is_not_added_to_a_package(run, tmp_path):
     program = """
 import pathlib, sys
 sys.path[:0] = sys.argv[1:]
-from fl.config import plugins
+from fl.projects import plugins
 plugins.import_module("probe_app:app", "task", pathlib.Path("upload"), ValueError)
 import edge, server
 print(len(edge.__path__), len(server.__path__))

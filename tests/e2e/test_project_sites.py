@@ -9,9 +9,9 @@ import tomli_w
 
 from edge.approvals import store
 from edge.home import Home
-from fl.config import plugins
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal.event_log import load_state
+from fl.projects import plugins
 from fl.system.files import write_atomic
 from tests.support.local_pods import LocalPods
 from tests.support.policies import STRICT, opened

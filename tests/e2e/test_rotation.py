@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from fl.system import ports
 from fl.system.files import write_atomic
-from fl.system.processes import Group, program
+from fl.system.network import ports
+from fl.system.processes.supervision import Group, program
 from server.home import Home
 from server.processes import supervisor
 from server.registry import join_tokens

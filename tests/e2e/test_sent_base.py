@@ -17,7 +17,7 @@ from edge.home import Home
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
 from fl.system.files import write_atomic
-from fl.tasks.weights._sent_base import digest_of
+from fl.tasks.weights.sent_base import digest_of
 from tests.fl.tasks.builtin.test_chat import ROWS, base, write  # noqa: F401
 from tests.fl.tasks.builtin.test_images_base import save
 from tests.support.local_pods import LocalPods

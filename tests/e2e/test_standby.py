@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
-from fl.system import ports
+from fl.system.network import ports
 from server.flower import fab
 from tests.support import gates
 from tests.support.real_centre import RealCentre

@@ -23,8 +23,8 @@ from edge.home import Home
 from edge.link import show
 from fl.journal import events
 from fl.journal.event_log import read
-from fl.system import ports
-from fl.system.processes import Restart
+from fl.system.network import ports
+from fl.system.processes.supervision import Restart
 from tests.support import gates
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl, processes_of_site

@@ -12,7 +12,7 @@ import pytest
 from edge.approvals import _waiting, pending, store
 from edge.home import Home
 from fl import cli
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system.files import write_atomic

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from edge.home import Home
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.owner_console import client, sign_in
 from tests.support.real_centre import RealCentre
 from tests.support.up import processes_of_site

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from server.processes.superlink import UNPATCHED
 from tests.support.up import Up, fl, processes_of
 

@@ -10,7 +10,7 @@ from edge._permits import permit, store
 from edge.egress import _pause
 from fl.config import to_dict
 from fl.errors import NotNowError, RefusedError
-from fl.policy import _restrictions
+from fl.policy import restrictions
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
 from fl.privacy.section import PrivacySection
@@ -160,10 +160,10 @@ def test_an_admitted_request_after_an_edit(tmp_path, approvals, name, policy, da
 
 
 def test_every_limit_of_a_task_is_checked_again_or_compared():
-    written = _restrictions._WRITTEN_KEYS
+    written = restrictions._WRITTEN_KEYS
     compared = {
         written.get(key, key)
-        for name, limits in vars(_restrictions).items()
+        for name, limits in vars(restrictions).items()
         if name.startswith("_OF_")
         for key in limits
     }

@@ -6,7 +6,7 @@ import pytest
 
 from edge.home import Home
 from edge.status import crashes
-from fl.system.processes import Group, Restart
+from fl.system.processes.supervision import Group, Restart
 from tests.support.waiting import wait_until
 
 RESTART = Restart(first_delay_s=0.0, expected={"Exit Code: 305": "not authenticated yet"}, expected_delay_s=0.0)

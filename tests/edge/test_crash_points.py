@@ -17,8 +17,7 @@ from fl import cli
 from fl.flower.wire.messages import reason_of
 from fl.protocol.approval import is_pending
 from fl.protocol.study import Study
-from fl.system import task_confinement
-from fl.system._confined import task_paths
+from fl.system.confinement import task_confinement, task_paths
 from tests.support import egress
 from tests.support.crash_points import crashes
 from tests.support.inbox import Node

@@ -14,7 +14,7 @@ from edge.site import data_watch
 from edge.site.data_watch import DataWatch
 from fl.errors import NotNowError, ProcessError, RefusedError
 from fl.policy.loader import Policy
-from fl.system import mounts
+from fl.system.machine import mounts
 from tests.support.approvals import a_request
 from tests.support.owner import Owner
 from tests.support.policies import OPEN

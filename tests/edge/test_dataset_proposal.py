@@ -7,8 +7,8 @@ import pytest
 from edge import datasets
 from edge.admission import admit
 from edge.fleet.config.dataset_config import DatasetConfig
-from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
+from fl.data.declarations import Declarations
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS

@@ -6,8 +6,8 @@ import pytest
 
 from edge import datasets
 from edge.datasets import dataset_paths
-from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
+from fl.data.declarations import Declarations
 from fl.errors import ConfigError, RefusedError
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OPEN

@@ -27,8 +27,8 @@ from fl.policy.loader import Policy, sign
 from fl.protocol.handshake import REVISION
 from fl.secagg.errors import RosterSignatureError
 from fl.secagg.roster import read_roster
-from fl.system import ports
 from fl.system.files import Lock
+from fl.system.network import ports
 from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
 from server.registry.roster import Rosters

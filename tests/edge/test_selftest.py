@@ -9,7 +9,7 @@ from edge.commands import site_commands
 from edge.status import probe, selftest
 from fl.errors import FLError
 from fl.protocol.operations import Train
-from fl.system import extras
+from fl.system.installation import extras
 from tests.support.policy_site import PolicySite, privacy
 
 pytestmark = pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")

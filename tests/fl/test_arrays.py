@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from fl import arrays as module
 from fl.arrays import ArrayFile, ArrayWriter, Layout, VectorArrays, flat_blocks, vector_of, write_arrays
 from fl.errors import JournalError, StorageError
-from fl.system import digests
-from fl.system.digests import file_digest
+from fl.system.files import digests
+from fl.system.files.digests import file_digest
 
 LAYOUT = Layout((("weight", (3, 4)), ("bias", (4,)), ("scale", ()), ("nothing", (0, 2))))
 

@@ -67,7 +67,7 @@ def test_version_names_flower_torch_and_cuda(capfd: pytest.CaptureFixture[str]) 
     facts = json.loads(capfd.readouterr().out)
     assert {"fedfleet", "revision", "python", "flwr", "torch", "cuda", "device"} == facts.keys()
     assert facts["flwr"] == importlib.metadata.version("flwr")
-    from fl.tasks.runtime._hardware import torch_build
+    from fl.tasks.runtime.hardware import torch_build
 
     assert (facts["cuda"], facts["device"]) == (torch_build().cuda, torch_build().device)
 

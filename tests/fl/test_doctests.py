@@ -15,7 +15,7 @@ import fl
 import server
 import simulations
 
-PROGRAMS = ("__main__", "server.store.migrations.env", "edge.fleet.worker", "_fedfleet_launcher")
+PROGRAMS = ("__main__", "server.store.migrations.env", "edge.fleet.worker", "fedfleet_launcher")
 """Modules that only run as programs: Alembic migrations need their context, the worker applies gevent's patches, and a
 script's launcher imports from its own directory."""
 

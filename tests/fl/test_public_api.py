@@ -33,7 +33,7 @@ def test_the_type_stub_has_the_same_objects():
 def test_importing_the_package_imports_no_dependency():
     code = "import sys, fl; print(sorted(m for m in sys.modules if m.split('.')[0] in ('fl', 'numpy', 'server')))"
     printed = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
-    assert printed == "['fl', 'fl.system', 'fl.system._user_packages']\n"
+    assert printed == "['fl', 'fl.system', 'fl.system.user_packages']\n"
 
 
 def documented_functions():
@@ -78,3 +78,8 @@ def test_a_journal_is_read_and_reported_with_text_for_paths(tmp_path, monkeypatc
     )
     assert report.write("out").is_file()
     assert report.export.write(["out"], "out.csv").is_file()
+
+
+def test_every_public_function_has_a_docstring():
+    own = (function for function in documented_functions() if function.__name__ != "__init__")
+    assert [function.__qualname__ for function in own if not inspect.getdoc(function)] == []

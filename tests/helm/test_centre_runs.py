@@ -10,7 +10,8 @@ import urllib.request
 
 import pytest
 
-from fl.system import ports, processes
+from fl.system.network import ports
+from fl.system.processes import supervision
 from tests.support.charts import NEWEST, manifests, only
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(300)]
@@ -36,7 +37,7 @@ class Pod:
         self.directory = directory
         self.ports = {name: ports.free_port() for name in ("8443", "8081", "8444")}
         (directory / "backup").mkdir()
-        self.env = processes.environment(home=directory / "flower")
+        self.env = supervision.environment(home=directory / "flower")
 
     def deployment(self, *options):
         return only(self.documents(*options), "Deployment")["spec"]["template"]["spec"]
@@ -48,7 +49,7 @@ class Pod:
         words = [word.replace(HOME, str(self.directory / "home")) for word in container["command"]]
         words = [word.replace("/etc/fedfleet/server", str(self.directory)) for word in words]
         words = [word.replace("=/backup", f"={self.directory / 'backup'}") for word in words]
-        return [processes.program("fl"), *words[1:]]
+        return [supervision.program("fl"), *words[1:]]
 
     def prepare(self, *options):
         config = only(self.documents(*options), "ConfigMap", "fl-server")["data"]["server.toml"]

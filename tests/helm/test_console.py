@@ -9,8 +9,8 @@ from edge._shell import owner_command
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
 from edge.home import SiteFile
-from fl._notify import site_settings
 from fl.config import load
+from fl.notify import site_settings
 from tests.helm.test_platforms import config_file, egress, notes, render
 from tests.support import charts
 from tests.support.charts import HELM, NEWEST, manifests, of_kind, only, refusal

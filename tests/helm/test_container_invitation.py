@@ -14,7 +14,7 @@ from kubernetes.utils import parse_quantity
 
 from edge.home import SiteFile
 from fl.config import load
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 from tests.helm.test_invitation import DIGEST, centre, here, invite, new_centre  # noqa: F401
 from tests.support import charts, engines, pages
 from tests.support.up import FL
@@ -96,7 +96,7 @@ def test_the_container_has_the_settings_of_the_charts_pod(kind, values, invite, 
     of_image = dict(re.findall(r"\b([A-Z_]+)=(\S+)", pages.read("Containerfile").rpartition("\nENV ")[2]))
     variables = {entry["name"]: entry.get("value") for entry in container["env"] if entry["name"] not in ONLY_IN_PODS}
     assert variables.items() <= (of_image | ours["environment"]).items()
-    assert (_assigned_gpu.VARIABLE in ours["environment"]) == (_assigned_gpu.VARIABLE in variables)
+    assert (assigned_gpu.VARIABLE in ours["environment"]) == (assigned_gpu.VARIABLE in variables)
 
     settings = load(SiteFile, tomllib.loads((here / "invitation-oslo/site.toml").read_text()))
     of_pod = load(SiteFile, tomllib.loads(charts.only(documents, "ConfigMap")["data"]["site.toml"]))
@@ -112,13 +112,13 @@ def test_an_invalid_limit_is_refused_before_a_token_is_created(limit, invite, he
 
 
 def test_a_gpu_that_the_owner_adds_without_the_variable_is_expected_too(tmp_path, monkeypatch):
-    monkeypatch.setattr(_assigned_gpu, "DEVICES", tmp_path)
+    monkeypatch.setattr(assigned_gpu, "DEVICES", tmp_path)
     monkeypatch.setenv("FEDFLEET_COMPOSE", "docker compose")
-    assert not _assigned_gpu.is_assigned()
+    assert not assigned_gpu.is_assigned()
     (tmp_path / "nvidia0").touch()
-    assert _assigned_gpu.is_assigned()
+    assert assigned_gpu.is_assigned()
     monkeypatch.delenv("FEDFLEET_COMPOSE")
-    assert not _assigned_gpu.is_assigned()
+    assert not assigned_gpu.is_assigned()
 
 
 def test_the_settings_are_valid_with_and_without_their_examples(invite, here):

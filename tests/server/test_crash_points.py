@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import select
 
 from fl.errors import ConfigError
-from fl.system.archives import sync_tree
+from fl.system.files.archives import sync_tree
 from server import backup
 from server.actions import Actions, recovery
 from server.actions.idempotency import AlreadySubmittedError, Idempotency

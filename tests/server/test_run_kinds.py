@@ -13,14 +13,14 @@ from flwr.serverapp.strategy import FedAvg
 from sqlalchemy import update
 
 from fl import cli
-from fl.config._run_kinds import APP, KINDS, kind_of
+from fl.config.run_kinds import APP, KINDS, kind_of
 from fl.errors import ConfigError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config
-from fl.report._kinds import RESULT_FORMATS
+from fl.report.kinds import RESULT_FORMATS
 from fl.runfile import RunConfig
-from fl.workflows._kinds import ENGINES, engine_for
+from fl.workflows.kinds import ENGINES, engine_for
 from server import backup, web
 from server.client import Client
 from server.commands import connect, query_result

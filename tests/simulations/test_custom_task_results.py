@@ -11,10 +11,10 @@ from fl.errors import ConfigError, JournalError
 from fl.journal.event_log import Journal
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, registry
-from fl.tasks._user_code import _outline
-from fl.tasks.per_example._metrics import sum_metrics
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.metrics import sum_metrics
+from fl.tasks.per_example.records import Records
 from fl.tasks.trainer.loop import initial_arrays
+from fl.tasks.user_code import outline as outline_module
 from simulations import Scenario, simulate
 from simulations._sweep import run_variants
 from simulations.outcome import Outcome
@@ -183,7 +183,10 @@ def test_a_comparison_ranks_by_best_by_and_never_by_an_unknown_direction(noteboo
 @pytest.mark.parametrize("header", ["from .base import Careless as B", "from pack.base import Careless as B"])
 def test_the_centre_reads_from_the_source_what_the_class_declares(notebook, header):
     files = {"pack/base.py": SOURCE.encode(), "pack/__init__.py": f"{header}\nclass Mine(B): ...".encode()}
-    for outline in (_outline.of_source("pack:Mine", files), _outline.of_task(registry.create("signs:Careless", {}))):
+    for outline in (
+        outline_module.of_source("pack:Mine", files),
+        outline_module.of_task(registry.create("signs:Careless", {})),
+    ):
         assert outline.directions == {"gap": "lower"}
         assert outline.warnings == ("the task defines optimizer, which is never used; did you mean optimiser?",)
 

@@ -7,7 +7,7 @@ import pytest
 
 from fl.config import DOCUMENTED_KEYS, type_hints
 from fl.runfile import RunConfig
-from fl.runfile import _effects as run_effects
+from fl.runfile import ineffective_keys as run_effects
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from server.commands.run.run_check import check

@@ -22,7 +22,7 @@ from fl.flower.secagg import SecureGrid
 from fl.flower.wire.messages import ensure_identity
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
-from tests.fl.flower.test_secagg_app import Sites, client
+from tests.fl.flower.secagg.test_secagg_app import Sites, client
 from tests.support.task_projects import write
 
 SEEDS = [

@@ -10,7 +10,7 @@ from torch import nn
 import fl
 from fl import cli
 from fl.errors import ConfigError, JournalError, StorageError
-from fl.journal import _rewrite
+from fl.journal import rewrite
 from tests.support import task_projects
 from tests.support.task_projects import own_imports as own_imports
 
@@ -122,7 +122,7 @@ def test_an_extension_that_fails_between_two_files_is_finished_later(tmp_path, m
     replace = Path.replace
 
     def failing(path, target):
-        if path == tmp_path / _rewrite.READY / "events.jsonl":
+        if path == tmp_path / rewrite.READY / "events.jsonl":
             raise OSError(5, "Input/output error")
         return replace(path, target)
 

@@ -16,9 +16,9 @@ from sklearn.metrics import f1_score
 import fl
 from fl import cli
 from fl.errors import ConfigError, TooFewSitesError
-from fl.metrics._estimates import NO_METRICS
+from fl.metrics.estimates import NO_METRICS
 from fl.report import result as result_format
-from fl.tasks._script.supplied import fedfleet_script
+from fl.tasks.script.supplied import fedfleet_script
 from tests.support import script_projects
 from tests.support.errors import raises_error
 from tests.support.script_projects import SCRIPT, SIZES, federated_average, line_of, script

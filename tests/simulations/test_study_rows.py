@@ -11,7 +11,7 @@ from fl import cli
 from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.journal.event_log import load_state
-from fl.report.analysis._table_one import table_one
+from fl.report.analysis.table_one import table_one
 from fl.runfile import options
 from fl.tasks import registry
 from fl.tasks.interface.site import Site

@@ -7,7 +7,7 @@ import textwrap
 import numpy as np
 import pytest
 
-from fl.system import portable
+from fl.system.machine import portable
 
 READERS = {
     "polars": """
@@ -46,8 +46,8 @@ task = fl.Task.from_datasets(lambda: torch.nn.Linear(2, 2), read)
 """
 SIMULATE = """
 import json, pathlib
-from fl.system import _forks
-_forks.MAX_IDLE_S = 2
+from fl.system.machine import forks
+forks.MAX_IDLE_S = 2
 
 def weights(directory=None, rounds=2, **engine):
     result = fl.simulate(task, directory, data="sites", rounds=rounds, overrides={"engine": engine}, exact=True)
@@ -87,7 +87,7 @@ def test_a_run_that_would_fork_gives_the_sequential_model(run, library, engine):
     from simulations.engine import choose
     choose.MIN_TRIAL_RUN_S = choose.MIN_POOL_RUN_S = 0  # as in a long run
     assert weights({engine}) == weights(mode="sequential")
-    assert _forks.obstacle() not in ("", _forks.DEADLOCKED)
+    assert forks.obstacle() not in ("", forks.DEADLOCKED)
     """
     log = run(library, program)
     assert THREADS in log or portable.cpu_count() == 1
@@ -98,7 +98,7 @@ def test_a_second_simulation_has_the_same_model_and_digests(run, library):
     program = """
     assert weights("first", mode="sequential") == weights("second", mode="sequential")
     assert stored("first/inputs.json")["datasets"] == stored("second/inputs.json")["datasets"]
-    assert _forks.obstacle() != _forks.DEADLOCKED
+    assert forks.obstacle() != forks.DEADLOCKED
     """
     run(library, program)
 
@@ -134,7 +134,7 @@ def test_workers_that_deadlock_in_the_middle_of_a_round_are_replaced_by_this_pro
 def test_pandas_and_torch_keep_the_pool(run):
     program = """
     assert weights(mode="sequential") == weights("pool", mode="pool", workers=2)
-    assert stored("pool/engine.json")["workers"] == 2 and not _forks.obstacle()
+    assert stored("pool/engine.json")["workers"] == 2 and not forks.obstacle()
     """
     run("pandas", program)
 
@@ -168,7 +168,7 @@ def test_loader_workers_that_need_the_threads_are_given_up(run, library):
 def test_torchs_own_workers_fail_only_if_they_need_the_threads(run, library):
     program = """
     import time
-    from fl.tasks.trainer._workers.torch_workers import DEADLOCKED
+    from fl.tasks.trainer.workers.torch_workers import DEADLOCKED
 
     class Lazy(torch.utils.data.Dataset):
         def __init__(self, site):
@@ -209,11 +209,11 @@ def test_torchs_own_workers_fail_only_if_they_need_the_threads(run, library):
 @real_libraries
 def test_ranks_are_forked_only_before_the_library_is_used(run, library):
     program = """
-    from fl.tasks.trainer import _ranks
+    from fl.tasks.trainer import rank_processes
     for is_parallel in (True, False):
-        with _ranks.allowed(2), _ranks.started("cpu"):
+        with rank_processes.allowed(2), rank_processes.started("cpu"):
             table("sites/a/rows.csv")
-            assert bool(_ranks.current()) == is_parallel
+            assert bool(rank_processes.current()) == is_parallel
     """
     assert THREADS in run(library, program)
 

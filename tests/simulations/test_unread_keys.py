@@ -6,7 +6,7 @@ import fl
 from fl import cli
 from fl.errors import ConfigError
 from fl.journal.event_log import load_config
-from fl.report._evidence import methods
+from fl.report.evidence import methods
 from server.commands.run._sweep import plan
 
 SCRIPT = """

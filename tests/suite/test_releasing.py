@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from fl import __version__
-from fl.config import _charts
+from fl.config import charts as charts_module
 from tests.support.pages import ROOT
 from tests.support.releasing import artifacts, checks
 from tests.support.releasing.__main__ import main
@@ -138,7 +138,7 @@ def test_a_broken_chart_leaves_neither_partial_nor_earlier_archives(tmp_path, mo
     assert names == [f"fl-server-{__version__}.tgz", f"fl-site-{__version__}.tgz"]
     charts = shutil.copytree(ROOT / "helm", tmp_path / "helm")
     (charts / "fl-site/templates/broken.yaml").write_text("{{ if }}")
-    monkeypatch.setattr(_charts, "directory", charts.joinpath)
+    monkeypatch.setattr(charts_module, "directory", charts.joinpath)
     with refused("broken.yaml"):
         artifacts.build("charts", dist)
     assert list(dist.iterdir()) == []

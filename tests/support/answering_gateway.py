@@ -7,13 +7,13 @@ import struct
 import threading
 from types import SimpleNamespace
 
-from fl.flower.direct.grid import DirectGrid
-from fl.flower.direct.object_files import ObjectFiles, open_objects
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.direct_grid import DirectGrid
+from fl.flower.grid.gateway_client import GatewayClient
+from fl.flower.grid.object_files import ObjectFiles, open_objects
 from fl.flower.wire import messages, objects
 from fl.link import link_pb2 as link
 from fl.link.envelope import set_reason
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 
 RUN = 1
 

@@ -3,7 +3,7 @@
 import numpy as np
 from safetensors.numpy import save
 
-from fl.tasks.weights._sent_base import archive
+from fl.tasks.weights.sent_base import archive
 
 FILES = {
     "model.safetensors": save({"weight": np.ones(3, np.float16)}),

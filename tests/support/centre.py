@@ -25,8 +25,9 @@ from fl.flower.wire.control import Control
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc, marks
 from fl.link.identity import GATEWAY_NAME
-from fl.system import ports, processes
-from fl.system.processes import Group
+from fl.system.network import ports
+from fl.system.processes import supervision
+from fl.system.processes.supervision import Group
 from server.flower import certificates
 from server.processes import superlink
 from server.settings.gateway import GatewayConfig
@@ -265,7 +266,7 @@ def centre(home, sites=("site-1", "site-2"), *, executor=False, **config):
     port = ports.free_port()
     address = f"{superlink.HOST}:{port}"
     socket = {"FEDFLEET_GATEWAY_SOCKET": str(home / "gateway.sock")}
-    env = processes.environment(home=home / "flower", extra=socket)
+    env = supervision.environment(home=home / "flower", extra=socket)
     with contextlib.ExitStack() as ends:
         # Another test could take the gateway's port while SuperLink starts.
         reserved = ends.enter_context(create_server(("127.0.0.1", ports.free_port())))

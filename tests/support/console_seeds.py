@@ -15,10 +15,10 @@ from edge._console import app
 from edge.approvals import store
 from edge.home import Home, _ConsoleSettings
 from edge.spool import studies
-from fl.config._project import manifest, script
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
+from fl.projects import manifest, script
 from fl.protocol.operations import Ping
 from fl.protocol.release import Release
 from fl.protocol.study import Study

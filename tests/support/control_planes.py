@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from starlette.testclient import TestClient
 
 from fl.protocol.handshake import REVISION
-from fl.system import ports
+from fl.system.network import ports
 from server.actions import Actions
 from server.actions.users import digest
 from server.api.app import create_app

@@ -11,12 +11,12 @@ from fl.aggregation.site_state import state_ref_for
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state
-from fl.queries._baseline import SiteComparison
+from fl.queries.baseline_comparison import SiteComparison
 from fl.runfile import RunConfig
 from fl.tasks.interface.state import SiteState
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from simulations.engine.secure import secure_federation
 from tests.support.policies import closed
 from tests.support.rounds.simulator import SimulatedTime

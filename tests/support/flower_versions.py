@@ -15,13 +15,13 @@ import venv
 from importlib.metadata import version
 from pathlib import Path
 
-from fl.flower.wire import _versions
+from fl.flower.wire import versions
 
 ROOT = Path(__file__).parents[2]
-KNOWN = _versions.SUPPORTED
+KNOWN = versions.SUPPORTED
 """Those that ``pyproject.toml`` allows."""
 
-ASKED = _versions.TRIAL_ENV_VAR
+ASKED = versions.TRIAL_ENV_VAR
 """Version to try a round with, in the environment of the tests."""
 
 CONTRACT = (

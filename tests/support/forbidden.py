@@ -112,7 +112,7 @@ class Decoys:
                 server.listen()
             self.targets[key] = server.getsockname()[1] if family == socket.AF_INET else address.lstrip("\0")
         # Without capabilities, like a site's processes, so that only the confinement protects it.
-        program = "from fl.system._confined import kernel; kernel.drop_capabilities(); print(flush=True); input()"
+        program = "from fl.system.confinement import kernel; kernel.drop_capabilities(); print(flush=True); input()"
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._process = stack.enter_context(subprocess.Popen([sys.executable, "-c", program], process_group=0, **pipes))
         stack.callback(self._process.kill)

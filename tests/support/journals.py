@@ -13,7 +13,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal, Record, read
 from fl.protocol.port import Failure
 from fl.runfile import RunConfig
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation, run_config
 
 EVENTS = "events.jsonl"

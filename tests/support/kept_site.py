@@ -6,14 +6,15 @@ import sys
 import numpy as np
 from flwr.app import Context, Message, RecordDict
 
-from fl.flower import files, records
+from fl.flower import records
 from fl.flower.client_app import app
+from fl.flower.grid import files
 from fl.flower.node import read_release
 from fl.flower.wire.messages import ensure_identity
 from fl.protocol import operations
 from fl.protocol.site_state import StateRef
-from fl.system._task_process import TaskProcess, described_as
-from fl.tasks._keep_loaded import run
+from fl.system.current_task.task_process import TaskProcess, described_as
+from fl.tasks.keep_loaded import run
 from tests.support.policies import OPEN
 
 

@@ -22,8 +22,8 @@ import termios
 from dataclasses import dataclass
 from pathlib import Path
 
-from fl.system import confinement
-from fl.system._confined_memory import BOOTSTRAP
+from fl.system.confinement import centre_confinement
+from fl.system.confinement.confined_memory import BOOTSTRAP
 
 CONTENT = "content"
 
@@ -291,14 +291,14 @@ class Targets(dict):
 def try_all(attempts, layer):
     """Return whether each attempt reaches its target, from a process without the layers after this one."""
     removals = [removal for removed, removal in REMOVALS.items() if removed > layer]
-    program = "; ".join(["from fl.system import confinement", *removals, "_main()"])
-    confinement.BOOTSTRAP = BOOTSTRAP.replace("_main()", program)
+    program = "; ".join(["from fl.system.confinement import centre_confinement as confinement", *removals, "_main()"])
+    centre_confinement.BOOTSTRAP = BOOTSTRAP.replace("_main()", program)
     with contextlib.ExitStack() as stack:
         targets = {attempt: Targets(stack) for attempt in attempts}
         statements = [
             (attempt.statement.format_map(own), attempt.then.format_map(own)) for attempt, own in targets.items()
         ]
-        with confinement.start(
+        with centre_confinement.start(
             "builtins:exec",
             f"exec({PROBE!r}, dict(STATEMENTS={statements!r}))",
             scratch=Path(stack.enter_context(tempfile.TemporaryDirectory())),
@@ -337,7 +337,7 @@ def main(kernel):
     if is_vm:
         assert "fedfleet.test_vm" in Path("/proc/cmdline").read_text(), "an attempt signals every process"
     else:
-        confinement.landlock_abi = lambda: int(kernel)
+        centre_confinement.landlock_abi = lambda: int(kernel)
     attempts = select(is_vm)
     reached = {layer: try_all(attempts, layer) for layer in Layer}
     outcomes = {}

@@ -18,7 +18,7 @@ import threading
 import tomli_w
 
 from edge.home import Home
-from fl.system import ports
+from fl.system.network import ports
 
 
 def read_only_mounts(manifest, *others):

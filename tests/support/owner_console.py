@@ -12,7 +12,7 @@ import httpx
 from edge._console import users
 from edge._console.server import Console
 from edge.home import _ConsoleSettings
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 
 
 @contextlib.contextmanager

@@ -1,8 +1,8 @@
 """Runs an app on Flower's own SuperLink, SuperNodes and executors, without any of fedfleet's patches."""
 
 from fl.flower.wire.control import Control
-from fl.system.ports import accepts_connections, free_port
-from fl.system.processes import Group, environment, program
+from fl.system.network.ports import accepts_connections, free_port
+from fl.system.processes.supervision import Group, environment, program
 from server.flower import certificates, fab
 from tests.support.waiting import wait_until
 

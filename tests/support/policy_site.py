@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 
 from fl.config import to_dict
-from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
+from fl.data.declarations import Declarations
 from fl.privacy.section import PrivacySection
 from fl.runfile import options
 from fl.tasks import registry

@@ -11,7 +11,7 @@ from email import message_from_bytes, policy
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fl.link.certificates import authority, issue, pem, private_pem, server_names
-from fl.system import ports
+from fl.system.network import ports
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"  # from the specification of Standard Webhooks
 PASSWORD = "tr0ub4dor&3"

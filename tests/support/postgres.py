@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.waiting import wait_until
 
 READY_S = 30.0

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import pytest
 
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.waiting import wait_until
 
 SEARCH_PATH = f"{os.environ.get('PATH', '')}:/usr/sbin"

@@ -6,7 +6,7 @@ import re
 import numpy as np
 import pandas as pd
 
-from fl.data._grammar import parse
+from fl.data.grammar import parse
 
 ROWS, SITES = 240, 2
 LEVELS = {"arm": ["a", "b", "c"], "sex": ["f", "m"]}

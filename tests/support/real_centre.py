@@ -15,9 +15,9 @@ from typing import Any
 import tomli_w
 
 from fl.link.token import JoinToken
-from fl.system import ports
 from fl.system.files import write_atomic
-from fl.system.processes import Group, Restart
+from fl.system.network import ports
+from fl.system.processes.supervision import Group, Restart
 from server.client import Client
 from server.home import Home
 from server.local import shards

@@ -14,7 +14,7 @@ from flwr.supercore.constant import NOOP_FEDERATION_ID, TaskType
 from flwr.supercore.fab import Fab
 from sqlalchemy import select, update
 
-from fl.system.disk import size_bytes
+from fl.system.files.disk import size_bytes
 from server import web
 from server.actions import Actions
 from server.retention.worker import RetentionWorker

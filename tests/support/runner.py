@@ -13,7 +13,7 @@ from edge import closed_policy
 from edge.home import Home
 from edge.runner.config import command
 from edge.runner.warm.threads import SINGLE_THREAD_ENV
-from fl.system import processes
+from fl.system.processes import supervision
 from tests.support.inbox import Node
 from tests.support.policies import OPEN, UNCONFINED, merged
 from tests.support.waiting import wait_until
@@ -51,7 +51,7 @@ class Site:
             argv[argv.index("-m") : argv.index("-m") + 2] = "-c", script
         (self.home / "runner.sock").unlink(missing_ok=True)
         with self.log.open("ab") as log:
-            env = processes.environment(home=self.home / "flower")
+            env = supervision.environment(home=self.home / "flower")
             # An earlier test may have imported the pods' agent, which sets these in this process.
             env = {name: value for name, value in env.items() if name not in SINGLE_THREAD_ENV}
             self.process = subprocess.Popen(wrap(argv), env=env, stdout=log, stderr=log)

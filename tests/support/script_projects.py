@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fl.config import plugins
 from fl.flower import signing
+from fl.projects import plugins
 from fl.runfile import RunConfig
 from tests.support.task_projects import write
 

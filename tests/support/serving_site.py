@@ -13,7 +13,7 @@ from edge.serving.controller import Controller
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
 from fl.serving.release import Limits, Release
-from fl.system import ports
+from fl.system.network import ports
 from tests.support import model_server
 from tests.support.artifacts import ROW, tabular_artifact
 

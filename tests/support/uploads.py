@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from fl.system import confinement
+from fl.system.confinement import centre_confinement
 
-_REASON = confinement.unavailable_reason(Path(__file__))
+_REASON = centre_confinement.unavailable_reason(Path(__file__))
 needs_confinement = pytest.mark.skipif(bool(_REASON), reason=_REASON)
 on_older_landlock_too = pytest.mark.parametrize(
     "abi",
     [
-        pytest.param(0 if _REASON else confinement.landlock_abi(), id="native"),
+        pytest.param(0 if _REASON else centre_confinement.landlock_abi(), id="native"),
         pytest.param(2, id="debian-12", marks=pytest.mark.extended),
         pytest.param(4, id="ubuntu-24.04", marks=pytest.mark.extended),
     ],
@@ -20,6 +20,6 @@ on_older_landlock_too = pytest.mark.parametrize(
 
 def use_landlock_abi(monkeypatch, abi):
     """Confine processes with only the rights of this ABI."""
-    if confinement.landlock_abi() < abi:
+    if centre_confinement.landlock_abi() < abi:
         pytest.skip(f"the kernel lacks Landlock ABI {abi}")
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: abi)
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: abi)

@@ -10,7 +10,7 @@ from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
 from fl.arrays import ArrayFile, write_arrays
-from fl.flower.grid import GridSites
+from fl.flower.grid.grid_sites import GridSites
 from fl.journal.spool import spool
 from fl.protocol.port import Request
 

@@ -5,7 +5,8 @@ from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from fl.arrays import Layout, LazyArrays
-from fl.flower import files, records
+from fl.flower import records
+from fl.flower.grid import files
 from fl.flower.wire.messages import with_file
 from fl.protocol.port import Reply
 

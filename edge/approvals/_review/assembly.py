@@ -22,7 +22,7 @@ from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.errors import PolicyError
 from fl.system.text import counted
-from fl.tasks._user_code._outline import of_source
+from fl.tasks.user_code.outline import of_source
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

@@ -10,10 +10,10 @@ from edge.approvals import isolation
 from edge.approvals._quoting import quote
 from edge.approvals._review.model import Listing, Section, Statement, warning
 from edge.home import SiteFile
-from fl.config._project import manifest, script
 from fl.errors import ConfigError
-from fl.flower import _app_settings, signing
+from fl.flower import app_settings, signing
 from fl.policy.loader import Policy
+from fl.projects import manifest, script
 
 _PLACEHOLDERS = {
     "data": "the folder with this dataset's files",
@@ -33,7 +33,7 @@ def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_a
             command = script.command_of(project.script)
             statements += _about_script(command, site)
             listings.append(Listing("Command", _command_lines(project.script["name"], command)))
-        asks_for_work = _app_settings.work_directory(signing.project_of(files)) if is_app else False
+        asks_for_work = app_settings.work_directory(signing.project_of(files)) if is_app else False
         if asks_for_work or (project and project.work_directory):
             statements.append(_about_work_directory(site))
     return [Section("execution", "How the code is run", statements, listings)]

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from edge.approvals._quoting import quote
 from edge.approvals._records import Coverage
 from edge.approvals._summary import StudySummary
-from fl.report.analysis._sentences import joined, listed
+from fl.report.analysis.sentences import joined, listed
 
 if TYPE_CHECKING:
     from edge.approvals._people import People

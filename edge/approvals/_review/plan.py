@@ -8,10 +8,10 @@ from typing import Any
 from edge.approvals._quoting import quote
 from edge.approvals._review.model import Section, Statement, origin_of, quote_all, warning
 from edge.approvals._summary import StudySummary
-from fl.analyses._study import MAX_PARTS
-from fl.config._task_specs import kinds_in, spec_of, tables_of
-from fl.data._formula import expanded
-from fl.report.analysis._sentences import option_sentences
+from fl.analyses.study import MAX_PARTS
+from fl.config.task_specs import kinds_in, spec_of, tables_of
+from fl.data.formula import expanded
+from fl.report.analysis.sentences import option_sentences
 
 Table = Mapping[str, Any]
 

@@ -10,13 +10,13 @@ from edge.datasets import Dataset
 from edge.home import Home
 from fl.analyses import Analysis
 from fl.config import load
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.data.holdout import Holdout
 from fl.policy import analysis_checks, request_checks
-from fl.policy._request import DecodedRequest
 from fl.policy.data import check_access
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
+from fl.policy.request import DecodedRequest
 from fl.privacy.cost import Cost
 from fl.privacy.ledger import Charge, ledger_path
 from fl.protocol.operations import ANALYSIS, RunQuery, Train
@@ -24,7 +24,7 @@ from fl.protocol.protection import MinimumProtection
 from fl.queries.base import KIND
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.registry.unloaded import UnloadedTask
 
 
 def task_of(scope: Scope) -> Task:

@@ -14,9 +14,9 @@ from edge.approvals.app_masks import Masks
 from edge.approvals.store import Entry
 from edge.datasets import Dataset
 from fl.analyses.kaplan_meier import KaplanMeier
-from fl.config._task_specs import ANALYSES, kinds_in, tables_of
+from fl.config.task_specs import ANALYSES, kinds_in, tables_of
 from fl.policy.loader import Policy
-from fl.privacy._overlap import epsilon_if_shared
+from fl.privacy.overlap import epsilon_if_shared
 from fl.protocol.protection import MinimumProtection
 from fl.protocol.study import FOR_AUROC, MAX_PURPOSE_CHARS
 

@@ -13,8 +13,8 @@ from pathlib import Path
 from edge.fleet._downloads.client import Client, shown
 from fl import console
 from fl.errors import BusyError, ConfigError, InputError, StorageError
-from fl.system._cache import cache_directory
 from fl.system.files import Lock, write_atomic
+from fl.system.installation.cache import cache_directory
 
 POLL_S = 0.1
 

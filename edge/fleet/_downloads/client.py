@@ -21,10 +21,10 @@ import httpx
 
 from fl import console
 from fl.errors import ConfigError, UnreachableError
-from fl.system._backoff import backoff_s
-from fl.system._loopback import is_loopback
-from fl.system._proxies import default_context, proxy_for
-from fl.system._proxies import parse as parse
+from fl.system.backoff import backoff_s
+from fl.system.network.loopback import is_loopback
+from fl.system.network.proxies import default_context, proxy_for
+from fl.system.network.proxies import parse as parse
 
 T = TypeVar("T")
 

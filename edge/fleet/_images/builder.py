@@ -24,8 +24,8 @@ from edge.fleet._images.engines import Engine
 from edge.fleet._images.recipe import OWN_BASE, Recipe, context_digest, root, write_context
 from fl import __version__
 from fl.errors import InputError, ProcessError
-from fl.system._cache import cache_directory
 from fl.system.files import write_atomic
+from fl.system.installation.cache import cache_directory
 
 Progress = Callable[[str], object]
 

@@ -15,7 +15,7 @@ from typing import ClassVar
 from edge.fleet._images import docker_archive
 from edge.fleet._images.recipe import MACHINES
 from fl.errors import InputError, ProcessError
-from fl.system._cache import cache_directory
+from fl.system.installation.cache import cache_directory
 
 Run = Callable[[Sequence[str | Path]], str]
 """Runs a long command with progress, and returns its output."""

@@ -12,8 +12,8 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from fl.config._project import script
 from fl.errors import InputError
+from fl.projects import script
 
 REPLACED = ("/data", "/dev", "/opt/fedfleet", "/proc", "/run", "/sys", "/tmp", "/var/lib/fedfleet", "/work")  # noqa: S108
 """The directories that a pod mounts over, or that the image needs for itself."""

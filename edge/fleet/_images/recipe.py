@@ -15,7 +15,7 @@ from edge.fleet._images.environments import Environment
 from fl import __version__
 from fl.config.toml import read_toml
 from fl.errors import InputError
-from fl.system import resources
+from fl.system.installation import resources
 
 NAMES = ("server", "site", "site-torch", "site-cuda", "site-cuda12", "site-jetson", "serving")
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}

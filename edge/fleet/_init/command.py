@@ -22,15 +22,16 @@ from edge.fleet.config.proxy_config import ProxyConfig
 from edge.fleet.config.site_config import MountConfig, SshConfig, split_address
 from edge.fleet.gate import fact_value
 from fl import console
-from fl.commands._output import print_result
+from fl.commands.output import print_result
 from fl.config import located, unknown
 from fl.config.toml import read_text
 from fl.errors import ConfigError, InputError, ProcessError, UnreachableError
 from fl.policy.templates import PRESETS
 from fl.protocol.study import check_dataset_name
-from fl.system import installing, processes
-from fl.system._formatting import join_names
 from fl.system.files import check_exists, storage_error, write_atomic
+from fl.system.formatting import join_names
+from fl.system.installation import installing
+from fl.system.processes import supervision
 
 SIGNING_KEY = "keys/bundle"
 FILES = ("fleet.yaml", "bundle.yaml", "policy.toml", "smoke.toml", "known_hosts", "allowed_signers")
@@ -38,7 +39,7 @@ FILES = ("fleet.yaml", "bundle.yaml", "policy.toml", "smoke.toml", "known_hosts"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options:
-    """The command's options; see ``fl.commands._init``."""
+    """The command's options; see ``fl.commands.init``."""
 
     hosts: Sequence[str] | None
     hosts_file: Path | None
@@ -144,7 +145,7 @@ def _centre(address: str | None) -> tuple[list[str], Path | None]:
     if address:
         split_address("--centre", address)
     try:
-        facts = CentreCommand(CentreSection(command=(processes.program("fl"),)))._describe()
+        facts = CentreCommand(CentreSection(command=(supervision.program("fl"),)))._describe()
     except UnreachableError as err:
         fix = "create a centre with fl server init, or log in to one with fl server login"
         if not address:

@@ -22,7 +22,7 @@ from edge.fleet.config.site_config import Site
 from edge.fleet.connections import Connections
 from fl import console
 from fl.errors import ConfigError, InputError, ProcessError, SitesError, UnreachableError
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.system.text import counted
 
 PARALLEL = 50

@@ -17,8 +17,8 @@ from edge.fleet.commands.bundle_commands import app as bundle_app
 from edge.fleet.commands.maintenance_commands import File, Home, Labels, Names, Parallel, open_session, run_on_sites
 from edge.fleet.commands.maintenance_commands import app as care_app
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_result, print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_result, print_rows
 from fl.errors import InputError, RunError, SitesError, UnreachableError
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from fl import __version__, console
-from fl.commands._options import AsJson
-from fl.commands._output import print_result
+from fl.commands.options import AsJson
+from fl.commands.output import print_result
 from fl.errors import InputError
 
 DEFAULT_NAMES = ("server", "site", "site-torch")

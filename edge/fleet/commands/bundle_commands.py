@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_result
+from fl.commands.options import AsJson
+from fl.commands.output import print_result
 from fl.system.files import check_exists
 from fl.system.text import counted
 

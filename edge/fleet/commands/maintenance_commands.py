@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.errors import InputError, SitesError, UnreachableError
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.system.text import counted
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from edge.fleet.rollout.state import Store
 from edge.fleet.rollout.waves import select_sites
 from fl.config.yaml import read_yaml
 from fl.errors import InputError
-from fl.system import installing
+from fl.system.installation import installing
 
 HOME = Path(".fedfleet/fleet")
 

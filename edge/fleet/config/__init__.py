@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal, cast
 
 from edge.fleet.config.site_config import Site, check_name, labels_text, split_address
 from fl.config import load, unknown
-from fl.config._bounds import NonNegative, Positive, PositiveShare, Range, Share, ShareOrCount, check_bounds
-from fl.config._fields import field_values
+from fl.config.bounds import NonNegative, Positive, PositiveShare, Range, Share, ShareOrCount, check_bounds
+from fl.config.fields import field_values
 from fl.errors import ConfigError
 
 log = logging.getLogger(__name__)

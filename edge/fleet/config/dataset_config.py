@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Any, Literal
 
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.errors import ConfigError
 
 _CHART_KEYS = {

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fl.config import names
-from fl.config._bounds import PositiveInt, check_bounds
+from fl.config.bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError
 
 IMAGE_VALUE = "serving.image"

@@ -15,7 +15,7 @@ from edge.fleet.config.proxy_config import ProxyConfig
 from edge.fleet.config.serving_config import ServingConfig
 from edge.runner.pods.config import check_app_images
 from fl.config import check_site_name, names, time_windows
-from fl.config._bounds import NonNegative, NonNegativeInt, Port, PositiveInt, Range, check_bounds
+from fl.config.bounds import NonNegative, NonNegativeInt, Port, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 Distro = Literal["k3s", "microk8s", "existing"]

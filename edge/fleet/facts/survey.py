@@ -9,7 +9,7 @@ from typing import Any
 
 from pyinfra.api.facts import FactBase
 
-from fl.system._json_types import to_json_types
+from fl.system.json_types import to_json_types
 
 Part = tuple[type[FactBase[Any]], Mapping[str, Any]]
 """A fact and its arguments."""

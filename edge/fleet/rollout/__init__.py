@@ -21,7 +21,7 @@ from edge.fleet.rollout.state import UNTOUCHED, RolloutState, Store, WaveState, 
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
 from fl.protocol.tags import Tag, has_tag, with_tag
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 
 POLL_S = 5.0
 """Polling interval for rounds and health checks. A short soak time shortens it."""

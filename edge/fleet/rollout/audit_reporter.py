@@ -12,11 +12,12 @@ from edge.fleet import _remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
+from fl.config import remembered_login
 from fl.errors import ConfigError
 from fl.protocol.api_handshake import Handshake
-from fl.system import _login, _proxies
-from fl.system._file_errors import reading
 from fl.system.files import read_secret
+from fl.system.files.file_errors import reading
+from fl.system.network import proxies
 
 RolloutEvent = Literal["begin", "resume", "wave", "end", "rollback"]
 MAX_REASON_CHARS = 500
@@ -47,7 +48,7 @@ class AuditReporter:
         self._say, self._has_warned = say, False
         self._http: httpx.Client | None = None
         if config is not None and config.control_plane is None and _remembered.is_used(config):
-            self._http = _client_for(_login.load(), config.timeout_s)
+            self._http = _client_for(remembered_login.load(), config.timeout_s)
         if config is None or config.control_plane is None or config.token_file is None:
             return
         context = None
@@ -59,7 +60,7 @@ class AuditReporter:
             headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
             auth=Handshake(config.control_plane),
             timeout=config.timeout_s,
-            transport=transport or _proxies.Transport(context),
+            transport=transport or proxies.Transport(context),
         )
 
     def report(self, state: RolloutState, what: RolloutEvent, *, wave: str = "") -> None:
@@ -97,15 +98,15 @@ class AuditReporter:
         self._has_warned = True
 
 
-def _client_for(login: _login.Login, timeout_s: float) -> httpx.Client:
+def _client_for(login: remembered_login.Login, timeout_s: float) -> httpx.Client:
     def name_certificate(request: httpx.Request) -> None:
         request.extensions["sni_hostname"] = login.tls_name or request.url.host
 
-    with reading(_login.path()):
+    with reading(remembered_login.path()):
         context = ssl.create_default_context(cadata=login.ca or None)
     return httpx.Client(
         base_url=f"{login.url.rstrip('/')}/api/v1/",
-        transport=_proxies.Transport(context, login.proxy),
+        transport=proxies.Transport(context, login.proxy),
         headers={"Authorization": f"Bearer {login.token}", "User-Agent": f"fl/{__version__}"},
         auth=Handshake(login.url),
         timeout=timeout_s,

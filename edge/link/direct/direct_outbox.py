@@ -27,8 +27,8 @@ from fl.causes import Reason
 from fl.errors import FLError, JournalError, RefusedError, StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as link
-from fl.system._backoff import backoff_s
-from fl.system.digests import is_intact
+from fl.system.backoff import backoff_s
+from fl.system.files.digests import is_intact
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from fl.errors import RefusedError
 from fl.flower.wire import heads
 from fl.link import link_pb2 as link
 from fl.link import marks
-from fl.system._backoff import backoff_s
+from fl.system.backoff import backoff_s
 
 log = logging.getLogger(__name__)
 

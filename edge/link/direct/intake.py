@@ -34,11 +34,11 @@ from edge.spool.inbox import Inbox
 from fl.causes import Cause, Reason
 from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.wire import fleet, heads, messages
-from fl.flower.wire._work import work_of
+from fl.flower.wire.work import work_of
 from fl.link import link_pb2 as link
 from fl.link.files import DIGEST, DamagedError
-from fl.system._file_errors import lacks_space
-from fl.system._hashes import FILE_DIGEST
+from fl.system.files.file_errors import lacks_space
+from fl.system.files.hashes import FILE_DIGEST
 
 log = logging.getLogger(__name__)
 

@@ -34,8 +34,9 @@ from edge.status.selftest import Check
 from fl import console
 from fl.errors import FLError
 from fl.policy.loader import Policy
-from fl.system import _assigned_gpu, task_confinement
+from fl.system.confinement import task_confinement
 from fl.system.files import write_atomic
+from fl.system.gpu import assigned_gpu
 
 
 class ProcessTarget:
@@ -53,7 +54,7 @@ class ProcessTarget:
             self.is_confined = Policy.from_file(home.policy).apps.confinement != "off"
         self.is_confined &= not task_confinement.obstacle()
         nvidia_gpus, _ = probe.nvidia_gpus()
-        self.requires_gpu = _assigned_gpu.is_assigned()
+        self.requires_gpu = assigned_gpu.is_assigned()
         self.has_gpu = self.requires_gpu or bool(nvidia_gpus) or os.path.exists("/dev/kfd")
 
     def run(

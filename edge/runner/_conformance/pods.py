@@ -34,8 +34,8 @@ from edge.status._conformance import TRY_WHEN_IDLE
 from edge.status.selftest import Check
 from fl.errors import FLError, RefusedError
 from fl.protocol.requirements import Report
-from fl.system._file_errors import writing
-from fl.system.portable import socket_name
+from fl.system.files.file_errors import writing
+from fl.system.machine.portable import socket_name
 
 ROOM_WITHIN_S = 20.0
 """How long a pod waits for room that others may hold. The test's previous pod frees its room within this time."""

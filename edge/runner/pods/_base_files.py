@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.tasks.weights._sent_base import link_beside
-from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights.sent_base import link_beside
+from fl.tasks.weights.sent_base.cache import Cache
 
 PREFIX = "base-"
 """Precedes a file's name in the endpoint's paths."""

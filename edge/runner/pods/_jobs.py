@@ -21,16 +21,16 @@ from fl.flower import records
 from fl.flower.wire import messages
 from fl.link import task_file
 from fl.protocol.port import Request
-from fl.system import _task_times
-from fl.system._file_errors import writing
-from fl.worker._update_slot import OFFER, UPDATE, Offer
+from fl.system.current_task import task_times
+from fl.system.files.file_errors import writing
+from fl.worker.update_slot import OFFER, UPDATE, Offer
 
 MAX_REPORTED = 1e9
 """Upper bound of the numbers that a pod reports, in seconds or MiB."""
 MAX_TEXT_CHARS = 4000
 SCRATCH_PER_KEPT_BYTE = 8
 """The scratch space holds a kept update twice, beside the model, the masked vector and installed packages."""
-_PARTS = ("starting", *typing.get_args(_task_times.Part))
+_PARTS = ("starting", *typing.get_args(task_times.Part))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +116,7 @@ class Jobs:
 
 
 def limit_kept_update(task: PodTask, config: PodConfig, *, may_train: bool) -> None:
-    """Adapt the runner's offer to keep the task's update to a pod; see ``fl.worker._update_slot``."""
+    """Adapt the runner's offer to keep the task's update to a pod; see ``fl.worker.update_slot``."""
     if task.state is None or (offer := Offer.read(task.state.store)) is None:
         return
     if task.workload.access.dataset in config.dataset_secrets:  # no file shows whether a database has changed

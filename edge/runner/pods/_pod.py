@@ -19,7 +19,7 @@ from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from fl.data.access import DataAccess
 from fl.errors import RefusedError
-from fl.protocol import _room
+from fl.protocol import pod_room
 
 
 class PodError(Exception):
@@ -54,7 +54,7 @@ class NoRoomError(PodError):
     """Others use what the task's pod needs, so the task is postponed."""
 
     def __init__(self, awaited: str, detail: str = "") -> None:
-        super().__init__(_room.reason_for(awaited).text, detail)
+        super().__init__(pod_room.reason_for(awaited).text, detail)
         self.awaited = awaited
 
 

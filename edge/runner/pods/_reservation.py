@@ -1,6 +1,6 @@
 """Keeps the pod of a postponed task pending, so that the site keeps its place in the cluster's queue.
 
-The runner is free for other work meanwhile, and the run can be suspended; see ``fl.protocol._room``. Once the pod is
+The runner is free for other work meanwhile, and the run can be suspended; see ``fl.protocol.pod_room``. Once the pod is
 scheduled, the site reports that it has room, and the pod waits ``RESERVED_FOR_S`` for the run's next request.
 
 A site has one reservation, which further runs join, because a second pending pod would only compete with the first.

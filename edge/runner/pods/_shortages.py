@@ -41,7 +41,7 @@ class Shortages:
         """The largest ``Kind`` of pod that the cluster has run since the runner started."""
 
     def awaited(self, problem: PodProblem | None, kind: Kind) -> str:
-        """Return what a pod waits for, as a key of ``fl.protocol._room.AWAITED``; empty if waiting may not help."""
+        """Return what a pod waits for, as a key of ``fl.protocol.pod_room.AWAITED``; empty if waiting may not help."""
         if problem is None or not problem.lacks_room:
             return ""
         if problem.is_queued:

@@ -17,10 +17,10 @@ from typing import Any
 
 from edge.runner.warm.limits import MIB
 from fl.errors import RefusedError
-from fl.system._file_errors import writing
-from fl.system._trees import remove_tree
-from fl.tasks.runtime import _work_directory
-from fl.tasks.runtime._file_changes import metadata_digest
+from fl.system.files.file_errors import writing
+from fl.system.files.trees import remove_tree
+from fl.tasks.runtime import work_directory
+from fl.tasks.runtime.file_changes import metadata_digest
 
 NAME = "work"
 """The archive's name in the endpoint's paths, and its key in an order and in an outcome."""
@@ -30,7 +30,7 @@ _VERSION = re.compile(r"[0-9a-f]{16}")
 
 def offer(received: Path, inputs: dict[str, Path], limit_mib: int) -> dict[str, Any] | None:
     """Add a task's archive to its job's inputs, and return the entry for its order."""
-    link = _work_directory.link_beside(received)
+    link = work_directory.link_beside(received)
     if not link.is_symlink():
         return None
     directory = link.readlink().parent
@@ -48,9 +48,9 @@ def keep(upload: Path, version: object, received: Path, limit_mib: int) -> None:
         RefusedError: If it is too large.
         StorageError: If it cannot be stored.
     """
-    directory = _work_directory.link_beside(received).readlink().parent
+    directory = work_directory.link_beside(received).readlink().parent
     if upload.stat().st_size > limit_mib * MIB:
-        raise RefusedError(_work_directory.too_large(limit_mib))
+        raise RefusedError(work_directory.too_large(limit_mib))
     if not (isinstance(version, str) and _VERSION.fullmatch(version) and directory.is_dir()):
         return  # the link has just erased the directory
     with writing(directory):
@@ -85,7 +85,7 @@ class PodCopy:
         release: Callable[[str], None],
     ) -> None:
         """Link an order's work directory beside its input file. ``release`` ends a run's kept process."""
-        _work_directory.link_beside(received).unlink(missing_ok=True)
+        work_directory.link_beside(received).unlink(missing_ok=True)
         if entry is None:
             return
         if self._identity != (entry["id"], entry["version"]):
@@ -97,9 +97,9 @@ class PodCopy:
             self._run = run
             self._identity = entry["id"], entry["version"]
             self._stamp = metadata_digest(self._root)
-        if _work_directory.renew(self._root, data):
+        if work_directory.renew(self._root, data):
             release(run)
-        _work_directory.link_beside(received).symlink_to(self._root)
+        work_directory.link_beside(received).symlink_to(self._root)
 
     def send(self, entry: Mapping[str, Any], upload: Callable[[str, Path], None]) -> str:
         """Upload the files if they have changed, and return their new version; otherwise an empty string.
@@ -115,7 +115,7 @@ class PodCopy:
                 archive.add(self._root, arcname=".")
             if self._archive.stat().st_size > entry["limit_mib"] * MIB:
                 self.delete(self._run)
-                raise RefusedError(_work_directory.too_large(entry["limit_mib"]))
+                raise RefusedError(work_directory.too_large(entry["limit_mib"]))
             upload(NAME, self._archive)
         finally:
             self._archive.unlink(missing_ok=True)

@@ -45,8 +45,8 @@ from fl import console, disclosure  # noqa: E402
 from fl.errors import ConfigError, RefusedError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
-from fl.system import _nvml_check  # noqa: E402
-from fl.tasks.weights._sent_base.cache import Cache  # noqa: E402
+from fl.system.gpu import nvml_check  # noqa: E402
+from fl.tasks.weights.sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_space import SCRATCH_TOO_SMALL  # noqa: E402
 
 HEARTBEAT_S = 2.0
@@ -287,7 +287,7 @@ def main() -> int:
     except RefusedError as err:
         _report_refusal(err.message, log)
         return err.exit_status  # the runner does not retry a pod that has failed
-    _nvml_check.enable()
+    nvml_check.enable()
     fork_and_serve(functools.partial(_serve, options, log), given)
     return 0
 

@@ -19,8 +19,8 @@ from kubernetes.client.exceptions import ApiException
 from edge.cluster._api import ApiServer, path_of
 from edge.runner.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
-from fl.system._backoff import backoff_s
-from fl.system._formatting import one_line
+from fl.system.backoff import backoff_s
+from fl.system.formatting import one_line
 
 RETRY_FOR_S = 20.0
 CALL_S = 10.0

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 
 from edge.status.devices import is_gpu
 from fl.config import check_range, load, read_toml
-from fl.config._bounds import NonNegative, NonNegativeInt, Port, Positive, PositiveInt, Range, check_bounds
+from fl.config.bounds import NonNegative, NonNegativeInt, Port, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
 
 DEFAULT_IDLE_S = 60.0

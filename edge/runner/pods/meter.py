@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from edge.runner.warm.limits import MIB, descendants
-from fl.system._cgroup import oom_kills, read_counters
+from fl.system.machine.cgroup import oom_kills, read_counters
 
 CGROUPS = Path("/sys/fs/cgroup")
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108

@@ -11,7 +11,7 @@ from edge.datasets.data_mounts import MountProblem
 from edge.runner.pods._pod import MountError, PodTask
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.datasets import mounts_for
-from fl.system._formatting import one_line
+from fl.system.formatting import one_line
 
 NAME = "mounts"
 """The key in an order and in a report."""

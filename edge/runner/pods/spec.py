@@ -16,7 +16,7 @@ from typing import Any
 from edge.runner.pods import _patch
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.datasets import Mount, mounts_for
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 
 MANAGED_BY = "fedfleet-runner"
 SITE, APP = "fedfleet.dev/site", "fedfleet.dev/app"
@@ -171,7 +171,7 @@ def _container(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount
         resources["claims"] = [{"name": name} for name in config.claims]
     own = {"HOME": WORK_DIRECTORY, "FLWR_HOME": f"{WORK_DIRECTORY}/flower", "TMPDIR": "/tmp"}  # noqa: S108
     if config.has_gpu:
-        own[_assigned_gpu.VARIABLE] = "1"
+        own[assigned_gpu.VARIABLE] = "1"
     quiet = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1", "PYTHONUNBUFFERED": "1"}
     return {
         "name": TASK,

@@ -22,15 +22,15 @@ from typing import Any
 from edge.runner.task_state import TaskState
 from fl.arrays import SMALL_BYTES
 from fl.errors import StorageError
-from fl.system import disk
-from fl.system._file_errors import reading, writing
-from fl.system._handles import open_descriptor
+from fl.system.files import disk
+from fl.system.files.file_errors import reading, writing
+from fl.system.handles import open_descriptor
 from fl.worker import error_feedback, state_space
-from fl.worker._update_slot import PREFIX
 from fl.worker.state_file import Verifier
 from fl.worker.state_space import PodSpace
 from fl.worker.state_store import ANSWER, KEY, DirectoryStore
 from fl.worker.state_versions import is_version
+from fl.worker.update_slot import PREFIX
 
 NAME = "state"
 """The key in an order, and the name of the list of changes in the endpoint's paths. Files have ``state-…``."""

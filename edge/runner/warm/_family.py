@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from fl.system import _cgroup
-from fl.system._task_process import LOADER_NAME
+from fl.system.current_task.task_process import LOADER_NAME
+from fl.system.machine import cgroup
 
 CPU_FRACTION = 0.002
 MIN_GROWTH_BYTES = 16 << 20
@@ -132,13 +132,13 @@ def kill(pids: Iterable[int]) -> None:
 
 
 def _machine_bytes() -> int:
-    counters = _cgroup.read_counters(_cgroup.MEMINFO)
+    counters = cgroup.read_counters(cgroup.MEMINFO)
     return counters.get("AnonPages", 0) + counters.get("Shmem", 0)
 
 
 def _walk(pid: int) -> tuple[int, int, int]:
     """Return a process's resident, proportional and private bytes. If the kernel hides them, nothing is shared."""
-    rollup = _cgroup.read_counters(Path(f"/proc/{pid}/smaps_rollup"))
+    rollup = cgroup.read_counters(Path(f"/proc/{pid}/smaps_rollup"))
     resident = resident_bytes(pid)
     proportional = rollup.get("Pss_Anon", rollup.get("Pss", resident)) + rollup.get("Pss_Shmem", 0)
     return resident, min(proportional, resident), min(rollup.get("Private_Dirty", resident), proportional, resident)

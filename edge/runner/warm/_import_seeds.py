@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from edge.runner.warm import seeds
-from fl.system import random_state
+from fl.system.machine import random_state
 
 MT_WORDS = 624
 MAX_REFILLS = 16

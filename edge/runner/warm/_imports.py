@@ -21,7 +21,7 @@ from types import ModuleType
 
 from edge.runner._app_directory import import_roots
 from edge.runner.warm import _import_seeds, limits
-from fl.system import random_state
+from fl.system.machine import random_state
 
 IGNORED_VARIABLES = ("PYTHON", "CUBLAS_", "CUDA_", "PL_", "TOKENIZERS_PARALLELISM")
 """Prefixes of the variables that scripts often set, and that are not read at import."""

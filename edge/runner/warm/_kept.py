@@ -18,7 +18,7 @@ from edge.runner.clientapp import App
 from edge.runner.config import Limits
 from edge.runner.warm import _family, limits
 from edge.runner.warm.channel import Channel
-from fl.system import _cgroup
+from fl.system.machine import cgroup
 
 WATCH_INTERVAL_S = 0.5
 IDLE_CPU_S = 10.0
@@ -143,7 +143,7 @@ class Waiting:
         return [wait for wait in self._waits.values() if not (wait.process.killed_because or wait.process.has_exited())]
 
     def _watch(self) -> None:
-        container = _cgroup.memory_limit()
+        container = cgroup.memory_limit()
         while True:
             time.sleep(WATCH_INTERVAL_S)
             with self._lock:
@@ -158,9 +158,9 @@ class Waiting:
                 self.kill_for_memory()
 
 
-def _is_memory_short(container: _cgroup.MemoryLimit | None) -> bool:
+def _is_memory_short(container: cgroup.MemoryLimit | None) -> bool:
     if container and container.free_bytes() < container.margin_bytes:
         return True
-    machine = _cgroup.read_counters(_cgroup.MEMINFO)
-    margin_bytes = min(machine.get("MemTotal", 0) * _cgroup.MARGIN_FRACTION, _cgroup.MAX_MARGIN_BYTES)
+    machine = cgroup.read_counters(cgroup.MEMINFO)
+    margin_bytes = min(machine.get("MemTotal", 0) * cgroup.MARGIN_FRACTION, cgroup.MAX_MARGIN_BYTES)
     return machine.get("MemAvailable", math.inf) < margin_bytes

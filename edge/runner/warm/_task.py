@@ -20,7 +20,8 @@ from edge.runner.config import Limits
 from edge.runner.warm import _family, _import_seeds, _progress, limits, threads
 from edge.runner.warm._imports import Imports
 from edge.runner.warm.channel import Channel
-from fl.system import _cgroup, _task_process, _task_progress, _task_times, memory, random_state
+from fl.system.current_task import task_process, task_progress, task_times
+from fl.system.machine import cgroup, memory, random_state
 from fl.system.text import counted
 
 MAX_MODULES = 6000
@@ -87,7 +88,7 @@ class Task:
     def _answer(self, number: int) -> dict[str, Any]:
         order = self._order
         _import_seeds.restore(self._seeded)
-        description = _task_process.TaskProcess(
+        description = task_process.TaskProcess(
             may_stay=order["may_stay"],
             cpus=order["cpus"],
             memory_mib=self._limits.memory_mib,
@@ -96,9 +97,9 @@ class Task:
             script_access=order["script_access"],
         )
         with (
-            _task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))),
-            _task_process.described_as(description),
-            _task_times.collect() as times,
+            task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))),
+            task_process.described_as(description),
+            task_times.collect() as times,
         ):
             failure = clientapp.answer(
                 order["reference"],
@@ -160,7 +161,7 @@ class Task:
     @functools.cached_property
     def _bound_mib(self) -> int:
         sizes_mib = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // limits.MIB]
-        if container := _cgroup.memory_limit():
+        if container := cgroup.memory_limit():
             sizes_mib.append(container.max_bytes // limits.MIB)
         if self._limits.memory_mib:
             sizes_mib.append(self._limits.memory_mib)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from edge.runner.clientapp import App
 from edge.status._working_copies import suffix_of
-from fl.system._trees import remove_tree
+from fl.system.files.trees import remove_tree
 from fl.tasks.runtime import scratch
 
 MAX_COPIES = 8

@@ -17,11 +17,11 @@ from edge.runner.task_state import TaskState
 from edge.runner.warm.place import remove
 from edge.runner.warm.sandbox import Sandbox
 from fl.errors import StorageError
-from fl.flower.files import link_or_copy
+from fl.flower.grid.files import link_or_copy
 from fl.link import task_file
-from fl.system._file_errors import writing
-from fl.tasks.runtime import _work_directory
-from fl.tasks.weights import _sent_base
+from fl.system.files.file_errors import writing
+from fl.tasks.runtime import work_directory
+from fl.tasks.weights import sent_base
 from fl.worker.state_store import KEY, DirectoryStore
 
 MAX_ENTRIES = 10_000
@@ -102,7 +102,7 @@ class Exchange:
         files = (received, task_file.attachment_path(received), clientapp.objects_path(received))
         for path in filter(Path.exists, files):
             link_or_copy(path.resolve(), self._sandbox.input / path.name)
-        for link in filter(Path.is_symlink, (_work_directory.link_beside(received), _sent_base.link_beside(received))):
+        for link in filter(Path.is_symlink, (work_directory.link_beside(received), sent_base.link_beside(received))):
             (self._sandbox.input / link.name).symlink_to(link.readlink())
         self._outside.mkdir(mode=0o700)
         if self._secagg.is_dir():

@@ -44,9 +44,9 @@ from edge.status._working_copies import suffix_of
 from fl import console
 from fl.causes import CausedError
 from fl.protocol.requirements import Report
-from fl.system._cgroup import MemoryGuard
-from fl.system._task_process import ScriptAccess
-from fl.system.confinement import MIN_LANDLOCK_ABI, landlock_abi
+from fl.system.confinement.centre_confinement import MIN_LANDLOCK_ABI, landlock_abi
+from fl.system.current_task.task_process import ScriptAccess
+from fl.system.machine.cgroup import MemoryGuard
 
 POLL_S = 0.1
 EXIT_GRACE_S = 5.0

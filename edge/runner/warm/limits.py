@@ -14,8 +14,8 @@ from typing import Protocol
 
 from edge.runner.config import Limits
 from edge.runner.warm import _family, _process_tree
-from fl.system import _cgroup
-from fl.system.processes import describe_status
+from fl.system.machine import cgroup
+from fl.system.processes.supervision import describe_status
 
 MIB = 1024 * 1024
 # RLIMIT_DATA makes one huge allocation fail immediately in the app, with a traceback. It counts mapped memory, so it
@@ -48,7 +48,7 @@ def apply(limits: Limits) -> None:
     if limits.cpu_s is not None:
         resource.setrlimit(resource.RLIMIT_CPU, (limits.cpu_s, limits.cpu_s + 5))
     if limits.memory_mib is not None:
-        status = _cgroup.read_counters(Path("/proc/self/status"))
+        status = cgroup.read_counters(Path("/proc/self/status"))
         mapped = status.get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
         resource.setrlimit(resource.RLIMIT_DATA, (mapped, mapped))
     prefer_for_oom_killer()
@@ -84,7 +84,7 @@ class Watch:
         self._limits = limits
         self._gpu_left_s = gpu_left_s
         self._others = others
-        self._kills = _cgroup.oom_kills()
+        self._kills = cgroup.oom_kills()
         self.used_gpu = False
         self.peak_mib = 0
         self.memory_failure = ""
@@ -110,7 +110,7 @@ class Watch:
         if self._limits.cpu_s is not None:
             self._earlier_cpu_s = {member: _family.cpu_s(member) for member in (pid, *descendants(pid))}
 
-    def kill_for_memory(self, limit: _cgroup.MemoryLimit) -> None:
+    def kill_for_memory(self, limit: cgroup.MemoryLimit) -> None:
         """Kill processes, because the container is nearly full. Called repeatedly from the memory guard's thread."""
         pid = self._pid
         is_freeing = time.monotonic() < self._freed_at or _family.any_alive(self._killed_loaders)
@@ -195,7 +195,7 @@ class Watch:
         description = f"the app's process {describe_status(code)}"
         if code == -signal.SIGXCPU:
             return f"the app used the {self._limits.cpu_s} s of processor time that the site allows"
-        if code == -signal.SIGKILL and _cgroup.oom_kills() > self._kills:
+        if code == -signal.SIGKILL and cgroup.oom_kills() > self._kills:
             return f"{description}: the machine's memory ran out"
         if code == -signal.SIGKILL:
             return f"{description}, by a user at the site or for lack of memory"

@@ -9,8 +9,8 @@ import os
 import tempfile
 from pathlib import Path
 
-from fl.system._confined.referred_calls import SHARED_MEMORY
-from fl.system._trees import remove_tree
+from fl.system.confinement.referred_calls import SHARED_MEMORY
+from fl.system.files.trees import remove_tree
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,13 +30,12 @@ from edge.runner.warm import limits
 from edge.runner.warm.disk_watch import DiskWatch
 from edge.runner.warm.limits import MIB
 from edge.runner.warm.place import Place, remove
-from fl.system import task_confinement
-from fl.system._confined import task_paths
-from fl.system._confined.referred_calls import SHARED_MEMORY
-from fl.system._task_process import ScriptAccess
-from fl.system.task_confinement import Access
-from fl.tasks.runtime import _work_directory
-from fl.tasks.weights import _sent_base
+from fl.system.confinement import task_confinement, task_paths
+from fl.system.confinement.referred_calls import SHARED_MEMORY
+from fl.system.confinement.task_confinement import Access
+from fl.system.current_task.task_process import ScriptAccess
+from fl.tasks.runtime import work_directory
+from fl.tasks.weights import sent_base
 
 _numbers = itertools.count(1)
 
@@ -55,7 +54,7 @@ class Needs:
         """Return the needs of the task with this input file, and create a Flower app's directory."""
         work, base = (
             str(link.readlink()) if link.is_symlink() else ""
-            for link in (_work_directory.link_beside(received), _sent_base.link_beside(received))
+            for link in (work_directory.link_beside(received), sent_base.link_beside(received))
         )
         folder = ""
         if folders and grant.folder and app.reference != RUN_FILE_APP:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, NoReturn
 
 from edge.runner.warm import limits
-from fl.system import random_state
+from fl.system.machine import random_state
 
 REIMPORT_DELAY_S = 1.0
 """Pause between the two imports, so that ``int(time.time())`` is not mistaken for a constant seed."""

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Mapping
 
-from fl.system import portable
+from fl.system.machine import portable
 
 try:
     import threadpoolctl

@@ -26,8 +26,9 @@ from edge.runner import _app_directory, clientapp
 from edge.runner.warm import _process_tree, _task, limits, sandbox, seeds
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
-from fl.system import _liveness, random_state
-from fl.system.fork_server import skip_torch_finalizers
+from fl.system.machine import random_state
+from fl.system.processes import liveness
+from fl.system.processes.fork_server import skip_torch_finalizers
 
 
 class Zygote:
@@ -67,9 +68,9 @@ class Zygote:
         try:
             while True:
                 if self._directory is None:  # an app's imports are bounded by its task's limits instead
-                    _liveness.beat("base zygote", patience=_liveness.BLOCKING)
+                    liveness.beat("base zygote", patience=liveness.BLOCKING)
                 awaited = [self._control.fileno(), *self._children.values()]
-                ready, _, _ = select.select(awaited, [], [], _liveness.interval_s())
+                ready, _, _ = select.select(awaited, [], [], liveness.interval_s())
                 for pid in [pid for pid, ended in self._children.items() if ended in ready]:
                     self._reap(pid)
                 if self._control.fileno() in ready:

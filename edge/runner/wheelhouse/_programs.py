@@ -8,7 +8,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from fl.config._project.script import PROGRAMS
+from fl.projects.script import PROGRAMS
 
 _NAME = re.compile(r"\w[\w.+-]*")
 _TARGET = re.compile(r"([\w.]+)\s*:\s*([\w.]+)\s*(\[.*\])?")

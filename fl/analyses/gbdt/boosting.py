@@ -26,7 +26,7 @@ from fl.analyses.gbdt.histograms import UNIT, HistogramRequest
 from fl.analyses.gbdt.trees import Bools, Forest
 from fl.analyses.steps import Fit
 from fl.arrays import F64, I64
-from fl.data._people import PERSON
+from fl.data.people_counts import PERSON
 from fl.errors import RunError
 from fl.system.text import counted
 

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses._cells import SHARES
 from fl.analyses.codec import Field, Integers, pack_float64
+from fl.analyses.controlled_cells import SHARES
 from fl.analyses.gbdt.binning import LAST_EDGE
 from fl.analyses.gbdt.trees import Bools, Forest, invalid_tensor, read_float64, read_integers
 from fl.analyses.steps import Step, Total

@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fl import seeding
-from fl.analyses._cells import ALL, CELLS, SHARES, Cell, of_columns
 from fl.analyses.base import Analysis, Scope
 from fl.analyses.codec import Field, Integers, Moments, pack_float64
+from fl.analyses.controlled_cells import ALL, CELLS, SHARES, Cell, of_columns
 from fl.analyses.estimates import Estimates
 from fl.analyses.gbdt import binning, histograms
 from fl.analyses.gbdt.boosting import Booster
@@ -26,8 +26,8 @@ from fl.analyses.query import MAX_LENGTH, PREFIX
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64, Arrays
-from fl.config._bounds import NonNegative, PositiveInt, PositiveShare, Range, check_bounds
-from fl.data import _people
+from fl.config.bounds import NonNegative, PositiveInt, PositiveShare, Range, check_bounds
+from fl.data import people_counts
 from fl.errors import ConfigError, RunError, TaskError
 from fl.queries.base import HEAD
 from fl.system.text import counted
@@ -97,26 +97,26 @@ class BoostedTrees(Analysis):
         check_bounds(self, "task.")
         self._check_size(1 << 15, ConfigError)
 
-    def source(self) -> TableSource:  # noqa: D102
+    def source(self) -> TableSource:
         return self.table(self.target, classes=self.classes)
 
-    def optional_columns(self) -> Sequence[str]:  # noqa: D102
+    def optional_columns(self) -> Sequence[str]:
         return self.columns
 
-    def scope(self) -> Scope:  # noqa: D102
+    def scope(self) -> Scope:
         tree_sums = self.trees + self.depth - 1 if self.growth == "pipelined" else self.trees * self.depth
         return Scope(depth=self.depth, sums=2 + tree_sums)
 
-    def private_query(self) -> Noised:  # noqa: D102
+    def private_query(self) -> Noised:
         raise ConfigError(
             "the task gbdt does not support [privacy], because its splits are chosen from exact histograms",
             hint="leave the table out, or train the task tabular with [privacy]",
         )
 
-    def predict(self, model: Arrays, rows: Rows) -> F64:  # noqa: D102
+    def predict(self, model: Arrays, rows: Rows) -> F64:
         return Forest.from_arrays(model).predict(rows.matrix(self.columns))
 
-    def fields(self, step: Step) -> Mapping[str, Field]:  # noqa: D102
+    def fields(self, step: Step) -> Mapping[str, Field]:
         if step.name == COARSE:
             target = Integers(1) if self.classes else Moments(1)
             return {"target": target, "counts": Integers(len(self._numeric()) * binning.COARSE_SIZE)}
@@ -124,7 +124,7 @@ class BoostedTrees(Analysis):
             return {"counts": Integers(sum(len(grid_G) for grid_G in self._grids(step)))}
         return self._request(step).fields(is_binary=bool(self.classes))
 
-    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:  # noqa: D102
+    def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         if step.name == COARSE:
             target = rows[self.target].sum() if self.classes else rows.matrix([self.target])
             return {"target": target, "counts": [binning.count_coarse(rows[name]) for name in self._numeric()]}
@@ -142,11 +142,11 @@ class BoostedTrees(Analysis):
     def _share_field(self, step: Step) -> Field | None:
         if step.name == histograms.STEP:
             request = self._request(step)
-            return Integers(request._size(), request.rows.bit_length() + _people.SHARE_BITS)
+            return Integers(request._size(), request.rows.bit_length() + people_counts.SHARE_BITS)
         return Integers(sum(map(len, self._grids(step))), 50) if step.name == FINE else None
 
     def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
-        shares_N = _people.shares(rows._person_keys())
+        shares_N = people_counts.shares(rows._person_keys())
         if step.name == FINE:
             grids = zip(self._numeric(), self._grids(step), strict=True)
             return np.concatenate([binning.count_fine(rows[name], grid, weights_N=shares_N) for name, grid in grids])
@@ -154,7 +154,7 @@ class BoostedTrees(Analysis):
         leaf_TN = request.forest.apply(values_NC, last=len(request.levels))[1]
         return request._histograms(values_NC, leaf_TN, {SHARES: shares_N})[SHARES]
 
-    def workflow(self, options: FitOptions) -> Fit[Estimates]:  # noqa: D102
+    def workflow(self, options: FitOptions) -> Fit[Estimates]:
         min_leaf = max(self.min_leaf, options.min_cell)
         first = yield Step(COARSE)
         self._check_rows(first.rows, min_leaf)
@@ -211,8 +211,8 @@ class BoostedTrees(Analysis):
             step = Step(FINE, arrays={"pieces": np.array(pieces, np.float32), "bulk": pack_float64(bulk)})
             total = yield step
             counts = total["counts"]
-            if min_rows > 1 and SHARES in total.values and (total[SHARES] != counts * _people.PERSON).any():
-                counts, min_rows = total[SHARES], min_rows * _people.PERSON
+            if min_rows > 1 and SHARES in total.values and (total[SHARES] != counts * people_counts.PERSON).any():
+                counts, min_rows = total[SHARES], min_rows * people_counts.PERSON
             for name, grid_G in zip(numeric, self._grids(step), strict=True):
                 counts_G, counts = np.split(counts, [len(grid_G)])
                 edges[name] = binning.choose_edges(counts_G, grid_G, self.bins, min_rows)

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses._cells import Cell
 from fl.analyses.codec import Field, Integers, Moments
+from fl.analyses.controlled_cells import Cell
 from fl.analyses.regression.linear import NUMERIC, LinearModel, term_values
 from fl.analyses.regression.newton import Solution
 from fl.analyses.rows import Rows
@@ -27,7 +27,7 @@ from fl.analyses.steps import Step, Total
 from fl.arrays import F64, I64
 from fl.data import tables
 from fl.errors import ConfigError, RunError, TaskError
-from fl.metrics import _distributions
+from fl.metrics import distributions
 from fl.system.text import counted
 from fl.tasks.builtin.tabular_data import TableOptions
 
@@ -286,7 +286,7 @@ class Basis:
         return notes
 
 
-_t_quantile = functools.lru_cache(_distributions.t_isf)
+_t_quantile = functools.lru_cache(distributions.t_isf)
 
 
 def _estimate_row(
@@ -298,7 +298,7 @@ def _estimate_row(
         statistic, lower, upper = np.divide(estimate, error), estimate - margin, estimate + margin
         ratios = {"ratio": np.exp(estimate), "ratio_lower": np.exp(lower), "ratio_upper": np.exp(upper)}
     numbers = {"coefficient": estimate, "std_error": error, "statistic": statistic}
-    numbers |= {"p_value": 2 * _distributions.t_sf(abs(float(statistic)), df), "lower": lower, "upper": upper}
+    numbers |= {"p_value": 2 * distributions.t_sf(abs(float(statistic)), df), "lower": lower, "upper": upper}
     numbers |= ratios if has_ratio else {}
     return {"term": name, **{key: float(value) if math.isfinite(value) else None for key, value in numbers.items()}}
 

@@ -52,11 +52,11 @@ class Gaussian(Family):
 
     title = "Linear regression"
 
-    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:  # noqa: D102
+    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:
         residuals_N = targets_N - margins_N
         return Fitted(residuals_N**2 / 2, residuals_N, np.ones(len(residuals_N)))
 
-    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:  # noqa: D102
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:
         return float((priors_N * (targets_N - margins_N)).mean() / np.mean(priors_N))
 
 
@@ -65,7 +65,7 @@ class Binomial(Family):
 
     title, ratio = "Logistic regression", "odds ratio"
 
-    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:  # noqa: D102
+    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:
         if (targets_N % 1).any():  # the deviance is that of the events and the non-events as Poisson counts
             yes = _log_linear(-np.logaddexp(0, -margins_N), targets_N)
             no = _log_linear(-np.logaddexp(0, margins_N), 1 - targets_N)
@@ -91,7 +91,7 @@ class Binomial(Family):
             value = value + step if low < value + step < high and iteration < 30 else (low + high) / 2
         return math.nan
 
-    def is_informative(self, targets_N: F64) -> bool:  # noqa: D102
+    def is_informative(self, targets_N: F64) -> bool:
         return bool(0 < targets_N.sum() < len(targets_N))
 
 
@@ -100,14 +100,14 @@ class Poisson(Family):
 
     title, ratio = "Poisson regression", "rate ratio"
 
-    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:  # noqa: D102
+    def fitted(self, margins_N: F64, targets_N: F64) -> Fitted:
         return _log_linear(margins_N, targets_N)
 
-    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:  # noqa: D102
+    def intercept(self, margins_N: F64, targets_N: F64, *, priors_N: F64 | float = 1.0) -> float:
         largest = margins_N.max()
         return float(np.log((priors_N * targets_N).sum() / (priors_N * np.exp(margins_N - largest)).sum()) - largest)
 
-    def is_informative(self, targets_N: F64) -> bool:  # noqa: D102
+    def is_informative(self, targets_N: F64) -> bool:
         return bool(targets_N.any())
 
 

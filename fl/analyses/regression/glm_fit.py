@@ -19,7 +19,7 @@ from fl.analyses import dependence
 from fl.analyses.codec import pack_float64
 from fl.analyses.dependence import Dependence
 from fl.analyses.estimates import Estimates
-from fl.analyses.regression import _by_site, _firth, _inference, newton
+from fl.analyses.regression import by_site, firth, inference, newton
 from fl.analyses.regression.design import Basis, check_binary, check_cell, is_constant
 from fl.analyses.regression.glm_families import FAMILIES
 from fl.analyses.regression.glm_options import GLMOptions
@@ -27,7 +27,7 @@ from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64
 from fl.data import tables
 from fl.errors import RunError
-from fl.metrics import _distributions
+from fl.metrics import distributions
 from fl.system.text import counted
 
 MAX_DISPERSION, DISPERSION_P_VALUE = 1.5, 0.001
@@ -133,7 +133,7 @@ class _Problem:
 
 def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     """See ``Analysis.workflow``."""
-    first = yield _inference.first_step(options, robust=task.robust, ridge=task.ridge)
+    first = yield inference.first_step(options, robust=task.robust, ridge=task.ridge)
     problem = _read_problem(task, first, options.min_cell)
     _check_robust_form(problem)
     basis, family = problem.basis, FAMILIES[task.family]
@@ -177,9 +177,9 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
         notes=notes,
         model=basis.model(coefficients_P).to_arrays() if task._has_model else None,
     )
-    found = _inference.with_tests(found, task, basis, covariance_PP, options.confidence, df)
-    found = _inference.with_levels(found, task, first, options.min_cell)
-    sums = _by_site.extend(found, task, solution, problem.step, options, df=df, scale=problem.scale, unit=problem.unit)
+    found = inference.with_tests(found, task, basis, covariance_PP, options.confidence, df)
+    found = inference.with_levels(found, task, first, options.min_cell)
+    sums = by_site.extend(found, task, solution, problem.step, options, df=df, scale=problem.scale, unit=problem.unit)
     return (yield from sums)
 
 
@@ -260,7 +260,7 @@ def _is_overdispersed(problem: _Problem, solution: newton.Solution) -> bool:
     if problem.task.family != "poisson" and not problem.task.trials:
         return False
     statistic, df = _pearson(solution.last.total) / problem.weight, problem.residual_df(solution)
-    return statistic > MAX_DISPERSION * df and _distributions.chi_squared_sf(statistic, df) < DISPERSION_P_VALUE
+    return statistic > MAX_DISPERSION * df and distributions.chi_squared_sf(statistic, df) < DISPERSION_P_VALUE
 
 
 def _solve(problem: _Problem) -> Fit[newton.Solution]:
@@ -272,7 +272,7 @@ def _solve(problem: _Problem) -> Fit[newton.Solution]:
         start = (yield from null.minimise(np.array(start), [""])).coefficients_P.tolist()
     start_P, ridge_P = np.array(start + [0.0] * len(basis)), np.array([0.0] * len(start) + [task.ridge] * len(basis))
     if task.firth:
-        return (yield from _firth.minimise(problem.evaluate, problem.penalty_gradient, start_P))
+        return (yield from firth.minimise(problem.evaluate, problem.penalty_gradient, start_P))
     solution = yield from problem.minimise(start_P, [""] * len(start) + basis.names, ridge_P)
     if task.site_effects and (not solution.rank or np.trace(solution.first.hessian_PP) < 1e-9 * problem.weight):
         raise RunError(
@@ -349,7 +349,7 @@ def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df
     found = {"adjusted_r_squared": 1 - unexplained * df_null / df}
     if slopes and not (problem.is_robust or problem.is_perfect(solution)):
         statistic = max(0.0, 1 / unexplained - 1) * df / slopes
-        found |= {"f_statistic": statistic, "df": slopes, "p_value": _distributions._f_sf(statistic, slopes, df)}
+        found |= {"f_statistic": statistic, "df": slopes, "p_value": distributions._f_sf(statistic, slopes, df)}
     return found
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal
 
-from fl.analyses._formulas.reading import UNSET
-from fl.analyses._formulas.terms import columns_of
-from fl.analyses.regression._inference import Regression
+from fl.analyses.formulas.reading import UNSET
+from fl.analyses.formulas.terms import columns_of
+from fl.analyses.regression.inference import Regression
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.errors import ConfigError
-from fl.tasks.builtin._filter import built_in_option
+from fl.tasks.builtin.row_filter import built_in_option
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -147,7 +147,7 @@ class GLMOptions(Regression):
     def _outcome(self) -> tuple[str, tuple[str | int | float | bool, ...]]:
         return self.target, self.classes
 
-    def source(self) -> TableSource:  # noqa: D102
+    def source(self) -> TableSource:
         more = [column for column in (self.offset, self.exposure, self.weights, self.trials) if column]
         if not (self.columns or built_in_option(self, "formula")):
             raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')

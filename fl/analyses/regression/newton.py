@@ -19,12 +19,12 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses._errors import TermError
 from fl.analyses.codec import Field, Reals
+from fl.analyses.errors import TermError
 from fl.analyses.steps import Fit, Total
 from fl.arrays import F64, I64
 from fl.errors import RunError
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 
 MAX_EVALUATIONS = 40
 """The limit on sums for one optimum, including halved steps."""

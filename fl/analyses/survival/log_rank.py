@@ -14,7 +14,7 @@ import numpy.typing as npt
 from fl.analyses.dependence import sum_by_cluster
 from fl.analyses.survival.time_grid import _merge_ties
 from fl.arrays import F64, I64
-from fl.metrics import _distributions
+from fl.metrics import distributions
 
 RANK_TOLERANCE = 1e-10
 """An eigenvalue of the covariance counts as a degree of freedom above this fraction of the largest."""
@@ -94,4 +94,4 @@ def chi_squared_test(excess_G: F64, covariances_Q: F64) -> dict[str, Any]:
     if not (df := int(is_kept.sum())):
         return {"chi_squared": None, "df": 0, "p_value": None}
     statistic = float(((excess_G @ vectors_GG[:, is_kept]) ** 2 / values_G[is_kept]).sum())
-    return {"chi_squared": statistic, "df": df, "p_value": _distributions.chi_squared_sf(statistic, df)}
+    return {"chi_squared": statistic, "df": df, "p_value": distributions.chi_squared_sf(statistic, df)}

@@ -19,8 +19,8 @@ import numpy as np
 
 from fl.analyses.survival.time_grid import TimeGrid
 from fl.arrays import F64, I64
-from fl.data._people import PERSON
-from fl.metrics._distributions import normal_isf
+from fl.data.people_counts import PERSON
+from fl.metrics.distributions import normal_isf
 
 HALF = 0.5 + 1e-12
 """The median is the first time with a survival of at most one half, which a product may miss by rounding."""

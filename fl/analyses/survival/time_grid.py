@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import F64, I64
 from fl.config import check_range
-from fl.config._bounds import Positive, check_bounds
+from fl.config.bounds import Positive, check_bounds
 from fl.errors import ConfigError
 from fl.system.text import counted
 

@@ -6,7 +6,7 @@ import dataclasses
 
 from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows, TableSource
-from fl.data.tables import _yes_no
+from fl.data.tables import yes_no
 from fl.errors import ConfigError, TaskError
 
 
@@ -57,7 +57,7 @@ class TimeToEvent(Analysis):
         return self.event
 
     def _describe_event(self, name: str) -> str:
-        return _yes_no.describe(name, self.value_map, self.missing_values)
+        return yes_no.describe(name, self.value_map, self.missing_values)
 
     def _event_notes(self, *, has_censoring: bool = True) -> list[str]:
         notes = [self._describe_event(self.event)]

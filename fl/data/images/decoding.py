@@ -17,7 +17,7 @@ from fl.arrays import F32
 from fl.data.images import dicom, high_bit_depth
 from fl.data.images.pixels import MAX_PIXELS, Raster, Source, Window, readable, too_large_error
 from fl.errors import TaskError
-from fl.system._error_details import (
+from fl.system.error_details import (
     UnreadableImage,
     with_detail,
 )

@@ -27,7 +27,7 @@ from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.reader import Reader
 from fl.data.tables.rules import ReaderArguments
 from fl.errors import ConfigError, FaultError, TaskError
-from fl.system.extras import require
+from fl.system.installation.extras import require
 
 SHARD_TABLE = "fedfleet-labels.parquet"
 """The table of a shard. It has the columns ``file``, ``label`` and ``group``, whatever the run file calls them."""

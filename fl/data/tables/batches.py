@@ -19,7 +19,7 @@ import numpy as np
 
 from fl.arrays import I64
 from fl.data import data_warnings
-from fl.data.tables import _padded, files, header, json_records, notation, ragged_rows, readstat, words, workbook
+from fl.data.tables import files, header, json_records, notation, padded, ragged_rows, readstat, words, workbook
 from fl.data.tables.csv_format import CsvFormat, detect_format, is_gzip, open_bytes, scan
 from fl.data.tables.encodings import Decoding
 from fl.data.tables.rules import ReaderArguments
@@ -151,7 +151,7 @@ def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) 
     sheet, names, rows, _, (top, left) = workbook._read_sheet(path, request)
     selection = Selection.of(path, names, request.columns, keep)
     numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
-    shown = _padded.read(path, sheet) if numeric else {}
+    shown = padded.read(path, sheet) if numeric else {}
     if shown is None:
         what = "number formats cannot be read, so IDs that are stored as numbers lose their leading zeros"
         data_warnings.warn(f"{path}: {what}; if column {', '.join(numeric[:5])} has any, save it as .xlsx", public=what)

@@ -28,29 +28,29 @@ class ConcatenatedTable(Table):
         self._skipped_empty_rows = first._skipped_empty_rows or second._skipped_empty_rows
 
     @property
-    def format_description(self) -> str:  # noqa: D102
+    def format_description(self) -> str:
         return f"{self.first.format_description}; {self.second.path.name}: {self.second.format_description}"
 
-    def row(self, place: int) -> int:  # noqa: D102
+    def row(self, place: int) -> int:
         table, place = self._locate(place)
         return table.row(place)
 
-    def numbers(self, column: str, *, warns: bool = True) -> F64:  # noqa: D102
+    def numbers(self, column: str, *, warns: bool = True) -> F64:
         return np.concatenate([table.numbers(column, warns=warns) for table in self._tables])
 
-    def codes(self, column: str, classes: Sequence[words.Value]) -> I64:  # noqa: D102
+    def codes(self, column: str, classes: Sequence[words.Value]) -> I64:
         return np.concatenate([table.codes(column, classes) for table in self._tables])
 
-    def choices(self, column: str, categories: Sequence[words.Value], *, warns: bool = True) -> F64:  # noqa: D102
+    def choices(self, column: str, categories: Sequence[words.Value], *, warns: bool = True) -> F64:
         return np.concatenate([table.choices(column, categories, warns=warns) for table in self._tables])
 
-    def booleans(self, column: str) -> F64:  # noqa: D102
+    def booleans(self, column: str) -> F64:
         return np.concatenate([table.booleans(column) for table in self._tables])
 
-    def days(self, column: str, since: datetime.date, *, with_time: bool = False) -> F64:  # noqa: D102
+    def days(self, column: str, since: datetime.date, *, with_time: bool = False) -> F64:
         return np.concatenate([table.days(column, since, with_time=with_time) for table in self._tables])
 
-    def timestamps(self, column: str) -> npt.NDArray[np.datetime64]:  # noqa: D102
+    def timestamps(self, column: str) -> npt.NDArray[np.datetime64]:
         return np.concatenate([table.timestamps(column) for table in self._tables])
 
     def keys(self, column: str) -> I64:
@@ -77,15 +77,15 @@ class ConcatenatedTable(Table):
                 [words.as_text(value) for part in parts for value in part["values"].to_pylist()], pa.string()
             )
 
-    def empty(self, column: str, place: int, *, hint: str | None = None) -> TaskError:  # noqa: D102
+    def empty(self, column: str, place: int, *, hint: str | None = None) -> TaskError:
         table, place = self._locate(place)
         return table.empty(column, place, hint=hint)
 
-    def no_target(self, column: str, place: int) -> TaskError:  # noqa: D102
+    def no_target(self, column: str, place: int) -> TaskError:
         table, place = self._locate(place)
         return table.no_target(column, place)
 
-    def refused(self, column: str, place: int, *args: str, **options: Any) -> TaskError:  # noqa: D102
+    def refused(self, column: str, place: int, *args: str, **options: Any) -> TaskError:
         table, place = self._locate(place)
         return table.refused(column, place, *args, **options)
 

@@ -18,7 +18,7 @@ from typing import IO
 
 from fl.data import data_warnings
 from fl.errors import FaultError
-from fl.system.encodings import file_encoding
+from fl.system.files.encodings import file_encoding
 
 UNDECODABLE = "\ufffd\uffff\ufffd"
 """A single U+FFFD would not do, because valid files contain it. U+FFFF is a noncharacter."""

@@ -11,7 +11,7 @@ from fl.data.tables.header import locate
 from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
-from fl.system.extras import require
+from fl.system.installation.extras import require
 
 PARQUET = (".parquet",)
 JSON = (".jsonl", ".ndjson", ".json")

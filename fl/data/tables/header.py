@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from fl.config import unknown
-from fl.config._keys import closest
+from fl.config.key_matching import closest
 from fl.data.column_mapping import wanted as wanted_name
 from fl.data.tables import encodings
 from fl.data.tables.words import normalise

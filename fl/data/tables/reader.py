@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 
 from fl.arrays import F64
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.data import column_mapping, data_warnings
 from fl.data.access import DataAccess, check_inside
 from fl.data.column_mapping import OwnColumn, SiteTask
@@ -21,7 +21,7 @@ from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.rules import Censored, ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import ConfigError, TaskError
-from fl.system.encodings import check_encoding
+from fl.system.files.encodings import check_encoding
 
 log = logging.getLogger(__name__)
 

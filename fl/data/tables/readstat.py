@@ -12,7 +12,7 @@ from fl.data.tables import cells, header, words
 from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
 from fl.errors import TaskError
-from fl.system.extras import require
+from fl.system.installation.extras import require
 
 FORMATS = {
     ".sav": ("SPSS", "read_sav"),

@@ -15,11 +15,11 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import data_warnings
-from fl.data.tables import _yes_no, checks, days, notation, sentinels, words
+from fl.data.tables import checks, days, notation, sentinels, words, yes_no
 from fl.data.tables.days import Order
 from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.errors import TaskError
-from fl.system._error_details import (
+from fl.system.error_details import (
     BadCell,
     CellProblem,
     with_detail,
@@ -459,7 +459,7 @@ class Table:
             with self.checking():
                 checks.check_categories(self.path, column, listed, counts, is_number=is_number)
         if len(listed) == 2:
-            self._check_map(column, choice, is_yes_no=_yes_no.are_truths(listed))
+            self._check_map(column, choice, is_yes_no=yes_no.are_truths(listed))
         return _map_distinct(choice, texts, index)
 
     def _check_map(self, column: str, meaning: Callable[[str], float], *, is_yes_no: bool) -> None:
@@ -469,12 +469,12 @@ class Table:
             return
         values = self._widened(column) if self._site_rows is None else self._widened(column).take(self._site_rows)
         texts = list(filter(None, map(words.as_text, values.unique().to_pylist())))
-        if is_yes_no and _yes_no.check_unnamed(self.path, column, rules, texts, is_number=is_number):
+        if is_yes_no and yes_no.check_unnamed(self.path, column, rules, texts, is_number=is_number):
             return
         recoded = {words.number(text): rules.recode(text, is_number=is_number) for text in texts}
         found = {code: meaning(new) for code, new in recoded.items() if new and meaning(new) in (0, 1)}
         if rules.warns and None not in found and len(found) > 1 and len({*found.values()}) == 1:
-            _yes_no.warn_of_merge(self.path, column)
+            yes_no.warn_of_merge(self.path, column)
 
     def _widened(self, column: str) -> Any:
         """Return a column, with the codes restored that float16 or float32 has rounded."""

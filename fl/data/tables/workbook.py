@@ -10,7 +10,7 @@ from fl.data.tables.rules import ReaderArguments
 from fl.data.tables.table import Table
 from fl.data.tables.words import as_text, normalise
 from fl.errors import TaskError
-from fl.system.extras import require
+from fl.system.installation.extras import require
 
 
 def read(path: Path, request: ReaderArguments) -> Table:

@@ -21,8 +21,8 @@ from flwr.serverapp import Grid
 
 from fl.errors import ProcessError
 from fl.flower.apps.grid import POLL_S, AppGrid, SecureRound, SecureSum
-from fl.flower.direct.grid import DirectGrid
-from fl.flower.grid import site_id
+from fl.flower.grid.direct_grid import DirectGrid
+from fl.flower.grid.grid_sites import site_id
 from fl.flower.wire import app_messages
 from fl.flower.wire.messages import NODE_UNAVAILABLE
 from fl.link import link_pb2 as link

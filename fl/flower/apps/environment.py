@@ -19,10 +19,10 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion
 
-from fl.config._project import manifest, script
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.flower import signing
+from fl.projects import manifest, script
 from fl.protocol.requirements import MAX_REQUIREMENTS, Unmet
 
 MAX_REQUIREMENT_CHARS = 2000

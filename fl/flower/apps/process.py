@@ -9,10 +9,10 @@ from flwr.serverapp import Grid
 
 from fl.errors import FLError
 from fl.flower.apps import hooks
-from fl.flower.apps._waiting import on_too_few_nodes
 from fl.flower.apps.grid import AppGrid, Observation
 from fl.flower.apps.resume import snapshots
 from fl.flower.apps.seed import seeded
+from fl.flower.apps.waiting import on_too_few_nodes
 from fl.flower.wire import moved
 from fl.flower.wire.legacy import poll_for_nodes, without_threads
 

@@ -17,10 +17,10 @@ from flwr.app import Context, Message
 from fl import console
 from fl.errors import RunError, StorageError
 from fl.flower.apps import contents
-from fl.flower.apps._waiting import Waiting
 from fl.flower.apps.final_model import AppModel
 from fl.flower.apps.grid import AppGrid, Charge, GridLayer, Observation, SecureRound, SecureSum
 from fl.flower.apps.rounds import Rounds, UnansweredMessage
+from fl.flower.apps.waiting import Waiting
 from fl.journal import events
 from fl.journal.checkpoint import MODEL, model_path
 from fl.journal.event_log import Journal, read

@@ -12,19 +12,19 @@ import time
 from flwr.app import Message, RecordDict
 
 from fl import console
-from fl.aggregation.approvals import FIRST_REPLY_TIMEOUT_S
+from fl.aggregation.waiting.approvals import FIRST_REPLY_TIMEOUT_S
 from fl.config.names import printable
 from fl.errors import RunError
-from fl.flower.apps import _unmet, environment
-from fl.flower.apps._unmet import MAX_NAMES as MAX_NAMES
-from fl.flower.apps._unmet import MAX_WARNINGS as MAX_WARNINGS
-from fl.flower.apps._unmet import SITE_FIX as SITE_FIX
+from fl.flower.apps import environment, unmet_requirements
 from fl.flower.apps.environment import Declaration
 from fl.flower.apps.grid import AppGrid
+from fl.flower.apps.unmet_requirements import MAX_NAMES as MAX_NAMES
+from fl.flower.apps.unmet_requirements import MAX_WARNINGS as MAX_WARNINGS
+from fl.flower.apps.unmet_requirements import SITE_FIX as SITE_FIX
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 
 STRAGGLER_TIMEOUT_S = 10.0
 """How long the other sites are awaited once one site can run the app, because their reports only add warnings."""
@@ -48,7 +48,7 @@ def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
     declaration = Declaration.of(bundle)
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
     unmet = environment.compare(declaration)
-    if lacking := _unmet.describe(declaration, Report(unmet)):
+    if lacking := unmet_requirements.describe(declaration, Report(unmet)):
         is_missing = any(entry.kind == "missing" for entry in unmet)
         if is_missing and (modules := declaration.missing_modules("serverapp")):
             raise RunError(
@@ -58,11 +58,11 @@ def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
     if declaration.requirements:
         reports = _ask_sites(grid)
         if journal.state.sessions <= 1:
-            _unmet.require_one_site(declaration, reports, "ClientApp")
-        warnings += _unmet.site_warnings(declaration, reports, "ClientApp")
+            unmet_requirements.require_one_site(declaration, reports, "ClientApp")
+        warnings += unmet_requirements.site_warnings(declaration, reports, "ClientApp")
         if not reports:
             warnings.append("requirements not checked at the sites: none is online yet")
-    warnings = _unmet.limited(warnings)
+    warnings = unmet_requirements.limited(warnings)
     for warning in warnings:
         console.warn(warning)
     if new := tuple(warning for warning in warnings if warning not in journal.state.warnings):
@@ -73,7 +73,7 @@ def check_locally(bundle: bytes) -> list[str]:
     """Return the warnings about an app's requirements that this computer can give, for ``fl run check``."""
     declaration = Declaration.of(bundle)
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
-    if lacking := _unmet.describe(declaration, Report(environment.compare(declaration))):
+    if lacking := unmet_requirements.describe(declaration, Report(environment.compare(declaration))):
         warnings.append(f"this computer lacks {lacking}; the centre and the sites are checked when a run starts")
     for component, title in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
         if modules := declaration.missing_modules(component):

@@ -30,7 +30,7 @@ from fl.causes import Cause, Reason
 from fl.flower.apps import contents
 from fl.flower.apps.contents import Measurements
 from fl.flower.apps.grid import Charge, SecureSum
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.metrics.combining import SITE_MEAN, mean_of_sites, named

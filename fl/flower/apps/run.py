@@ -14,16 +14,16 @@ from flwr.app import Context
 from flwr.serverapp import Grid
 
 from fl import console
-from fl.aggregation.suspension import SuspendedError
+from fl.aggregation.waiting.suspension import SuspendedError
 from fl.errors import ProcessError, RunError, StorageError, cause_of
 from fl.flower.approvals import await_sites
-from fl.flower.apps import _app_copy, process, requirements, seed
-from fl.flower.apps._exits import handling_exit
+from fl.flower.apps import app_copy, process, requirements, seed
 from fl.flower.apps.delivery import Delivery
+from fl.flower.apps.exits import handling_exit
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.resume._files import starting_empty
+from fl.flower.apps.resume.files import starting_empty
 from fl.flower.apps.resume.replay import Replay
-from fl.journal import _live, _reconnecting, app_run, app_sites, events
+from fl.journal import app_run, app_sites, events, live, reconnecting
 from fl.journal.event_log import Journal
 
 MAX_REASON_CHARS = 2000
@@ -48,14 +48,14 @@ def run_with_journal(
     settings = app_run.AppRun.load(directory)
     if settings is None:
         raise RunError(f"{directory} is the journal of a run file, not of a Flower app")
-    with _live.marking_full(directory), Journal(directory) as journal:
+    with live.marking_full(directory), Journal(directory) as journal:
         if journal.state.status == "completed":
             return context
         permitted = _permitted_sites(directory, settings.sites)
         delivery = Delivery(grid, permitted)
         replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
         recorder = Recorder(replay, journal)
-        _reconnecting.take_absent(directory, console.say)
+        reconnecting.take_absent(directory, console.say)
         # Before RunStarted, so that an app that only waited has not started, and survives a restore from a backup.
         started = events.RunStarted(pid=os.getpid(), host=socket.gethostname())
         try:
@@ -96,13 +96,13 @@ def _run_here(
     """Run the app in this process. Its source stays until its threads and exit handlers have finished."""
     bundle, files = (directory / app_run.BUNDLE).read_bytes(), directory / app_run.FILES
     os.chdir(files)
-    call = call or functools.partial(_app_copy.serve, bundle, files / _app_copy.APP)
-    atexit.register(_app_copy.remove_sources, bundle, files)
+    call = call or functools.partial(app_copy.serve, bundle, files / app_copy.APP)
+    atexit.register(app_copy.remove_sources, bundle, files)
     try:
         with handling_exit():
             return process.run_app(grid, context, secret, call)
     except BaseException:
-        atexit.unregister(_app_copy.remove_sources)  # a restarted process may be using the source by then
+        atexit.unregister(app_copy.remove_sources)  # a restarted process may be using the source by then
         raise
 
 

@@ -27,9 +27,9 @@ from numpy.random import bit_generator
 from fl.errors import JournalError
 from fl.flower.wire.jitter import own_jitter
 from fl.journal.app_run import CALLS, REPLAY, SEED
-from fl.system import random_state
-from fl.system._file_errors import reading, writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import reading, writing
+from fl.system.machine import random_state
 from fl.system.standalone.fedfleet_generators import replace_torch_state
 
 SEED_BYTES = 32

@@ -9,8 +9,8 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
 
 _MARKS = "uploaded"
 """Subdirectory of the run folders with one empty file for each uploaded bundle, named by its SHA-256."""

@@ -8,8 +8,8 @@ import sys
 import traceback
 from pathlib import Path
 
-from fl.config._project import imports
 from fl.metrics import candidates
+from fl.projects import imports
 
 
 def of_caller() -> tuple[str, ...]:

@@ -21,7 +21,7 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fl.aggregation import _clipping, _ranges, declines, masked_metrics, private, weight_cap
+from fl.aggregation import clipping, declines, masked_metrics, private, tensor_ranges, weight_cap
 from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
@@ -32,11 +32,11 @@ from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.grid import POLL_S, AppGrid, Charge, Observation, SecureSum
-from fl.flower.direct.grid import DirectGrid
-from fl.flower.grid import site_id
+from fl.flower.grid.direct_grid import DirectGrid
+from fl.flower.grid.grid_sites import site_id
 from fl.flower.node import STEP
 from fl.flower.secagg import app_metrics
-from fl.flower.secagg._buffers import buffers_of
+from fl.flower.secagg.buffers import buffers_of
 from fl.flower.secagg.replies import answer_of, replies_to, stage_record_of
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
 from fl.flower.secagg.wire import COUNT, RECORD, TERMS, float32, is_training, layout_of, model_of
@@ -44,8 +44,8 @@ from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum, round_metrics
 from fl.runfile import SecAggSection
-from fl.runfile._defaults import is_written
-from fl.secagg import _flags
+from fl.runfile.marked_defaults import is_written
+from fl.secagg import clipping_flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.config import CUSTOM_APP
 from fl.secagg.errors import DeclinedError, TooFewSurvivorsError
@@ -88,7 +88,7 @@ class SecAggWorkflow:
         learning_rate: float = 0.5,
         buffers: Sequence[str] = (),
     ) -> None:
-        self._buffers, self._ranges = tuple(buffers), _ranges.Ranges()
+        self._buffers, self._ranges = tuple(buffers), tensor_ranges.Ranges()
         self._metric_names = () if privacy else self._names_in_code()
         self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
         self._answers, self._spent = 0, ""
@@ -272,10 +272,12 @@ class SecAggWorkflow:
         """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
         number, section, reported = self.counters.sums + 1, self.section, self.counters.warnings or ()
         keys = "secagg.clip"
-        if not self._ranges.limited_by and set(_ranges.possible_buffers(self._layout)).difference(self._ranges.wide):
+        if not self._ranges.limited_by and set(tensor_ranges.possible_buffers(self._layout)).difference(
+            self._ranges.wide
+        ):
             keys += ", and name any running statistics in SecureGrid(…, buffers=[…])"
-        warnings = _clipping.of_sum(number, result, section, self._config, self._layout, self._ranges, keys)
-        for warning in _clipping.unreported(warnings, reported):
+        warnings = clipping.of_sum(number, result, section, self._config, self._layout, self._ranges, keys)
+        for warning in clipping.unreported(warnings, reported):
             reported += (f"{warning} (an app sets these keys in its SecAggSection)",)
             log.warning("%s", reported[-1])
         next_clips = None
@@ -283,32 +285,32 @@ class SecAggWorkflow:
             wanted = self.counters.next_clips or {}
             was_declined = bool(declines.level_of(self.counters.declines or ()))
             means = self._layout.split(result.mean_P)
-            next_clips = _ranges.grow(
+            next_clips = tensor_ranges.grow(
                 section.clip, wanted, self._ranges, float32(model), means, was_declined=was_declined
             )
         self.counters = dataclasses.replace(self.counters, next_clips=next_clips or None, warnings=reported or None)
 
-    def _negotiate(self, sites: Sequence[str], declined: Sequence[str]) -> _ranges.Ranges:
+    def _negotiate(self, sites: Sequence[str], declined: Sequence[str]) -> tensor_ranges.Ranges:
         """Return the ranges of an attempt after these declines. Sites announce their limits in reply to ``forget``."""
         if self._is_pinned:
-            return self.counters.ranges or _ranges.Ranges()
+            return self.counters.ranges or tensor_ranges.Ranges()
         _, model = model_of(self._messages[sites[0]].content, "the message to a site")
         level = declines.level_of(declined)
         wanted = self.counters.next_clips or {}
         may_guess = bool(self.section.clip_grows) and not self.section.l2_clip  # no parameter escapes a written bound
         buffers = buffers_of(model, self._buffers, may_guess=may_guess)
         if self.terms:
-            return _ranges.Ranges()
+            return tensor_ranges.Ranges()
         if not self.counters.sums:
-            wanted = _ranges.initial(self.section, float32(model))
-        if not (buffers or _ranges.needs_limits(self.section.clip, wanted, level)):
-            return _ranges.choose(self.section, layout_of(model), (), wanted, {})
+            wanted = tensor_ranges.initial(self.section, float32(model))
+        if not (buffers or tensor_ranges.needs_limits(self.section.clip, wanted, level)):
+            return tensor_ranges.choose(self.section, layout_of(model), (), wanted, {})
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
         timeout_s = min(self._timeout_s, self.section.stage_deadline_s)
         for message_id, reply in replies_to(self.grid, list(asked), timeout_s, excuses_queue=True):
             if "payload" in (record := stage_record_of(reply)):
-                limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
-        return _ranges.choose(self.section, layout_of(model), buffers, wanted, limits, level=level)
+                limits[asked[message_id]] = tensor_ranges.announced(record.get(clipping_flags.MAX_CLIP))
+        return tensor_ranges.choose(self.section, layout_of(model), buffers, wanted, limits, level=level)
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
         """Return the mean update and the metrics from an unmasked sum."""
@@ -334,7 +336,7 @@ class SecAggWorkflow:
         self._ranges = self._negotiate(sites, self.counters.declines or ())
         cap = self.counters.weight_cap
         metrics = masked_metrics.revealed(self.section, self._metric_names)
-        names = (*round_metrics.training_names(metrics), round_metrics.WITHHELD, *_flags.NAMES)
+        names = (*round_metrics.training_names(metrics), round_metrics.WITHHELD, *clipping_flags.NAMES)
         self._layout = Layout.of(arrays)
         session = self.credentials.session(
             dataclasses.replace(self.section, weight_cap=cap) if cap else self.section,

@@ -15,9 +15,9 @@ from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT
 from fl.arrays import Arrays, Layout
 from fl.errors import ConfigError, FLError
 from fl.flower import records
-from fl.flower._error_location import with_allowed_location
+from fl.flower.error_location import with_allowed_location
 from fl.flower.node import STEP, run_of, secure_site_of, site_of, store_release
-from fl.flower.secagg import kept_training
+from fl.flower.secagg import stored_training
 from fl.flower.secagg.wire import COUNT, RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.policy.app_checks import _check_unmasked, check_minimums
 from fl.policy.owner_policy import OwnerPolicy
@@ -25,7 +25,7 @@ from fl.policy.request_checks import NO_KEYS
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
-from fl.secagg._flags import MAX_CLIP
+from fl.secagg.clipping_flags import MAX_CLIP
 from fl.secagg.errors import PolicyError, SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
 from fl.updates.weigh import rounded_up
@@ -58,11 +58,11 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     secure, request, payload, arrays = stage_of(message, context)
     site, release = site_of(context), releases.of_request(request)
     is_count = COUNT in stage_record
-    kept = kept_training.KeptTraining(context, str(stage_record.get(STEP)), is_count=is_count)
+    kept = stored_training.KeptTraining(context, str(stage_record.get(STEP)), is_count=is_count)
     if is_count:
         arrays = PLACEHOLDER_LAYOUT.split(np.zeros(1, np.float32))
     elif request.stage == "agree":
-        kept_training.erase(context)
+        stored_training.erase(context)
 
     def train(arrays: Arrays) -> LocalUpdate:
         nonlocal release
@@ -153,7 +153,7 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
 
 
 def _train(
-    message: Message, context: Context, call_next: ClientAppCallable, kept: kept_training.KeptTraining
+    message: Message, context: Context, call_next: ClientAppCallable, kept: stored_training.KeptTraining
 ) -> LocalUpdate:
     """Call the app's train function, and return its update to the received model."""
     before = {name: array.numpy() for name, array in model_of(message.content, "the request")[1].items()}

@@ -13,10 +13,10 @@ from flwr.serverapp import Grid
 from fl.flower import records
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.grid import POLL_S
-from fl.flower.direct.grid import DirectGrid
+from fl.flower.grid.direct_grid import DirectGrid
 from fl.flower.secagg.wire import RECORD, VECTOR
 from fl.secagg.vectors import Pieces
-from fl.system._formatting import one_line
+from fl.system.formatting import one_line
 
 log = logging.getLogger(__name__)
 

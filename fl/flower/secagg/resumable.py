@@ -13,9 +13,9 @@ from pathlib import Path
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
 
-from fl.aggregation._ranges import Ranges
+from fl.aggregation.tensor_ranges import Ranges
 from fl.config import load, to_dict
-from fl.config._bounds import NonNegativeInt, check_bounds
+from fl.config.bounds import NonNegativeInt, check_bounds
 from fl.errors import ConfigError, JournalError
 from fl.flower.apps.grid import SecureSum
 from fl.journal import upgrade
@@ -23,8 +23,8 @@ from fl.privacy.terms import Terms
 from fl.runfile import SecAggSection
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.sidevector import SideSum
-from fl.system._file_errors import writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.files.file_errors import writing
 
 RUN_PREFIX = "flower "
 """Starts the run id of every workflow, so that an app cannot use a run file's entries in the sites' ledgers."""

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.errors import UnreachableError
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send

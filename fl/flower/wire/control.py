@@ -28,9 +28,9 @@ from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 
 from fl.errors import FLError, InputError, UnreachableError
 from fl.flower.wire import access
-from fl.system._file_errors import reading
-from fl.system._handles import Closing
-from fl.system.processes import without_proxy
+from fl.system.files.file_errors import reading
+from fl.system.handles import Closing
+from fl.system.processes.supervision import without_proxy
 
 TIMEOUT_S = 30.0
 

@@ -4,7 +4,7 @@ import runpy
 import sys
 
 from fl.flower.wire import task_token
-from fl.flower.wire._retries import retry_cut_connections
+from fl.flower.wire.retries import retry_cut_connections
 
 if __name__ == "__main__":
     retry_cut_connections()

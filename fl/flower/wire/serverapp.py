@@ -17,11 +17,10 @@ from flwr.serverapp import Grid
 from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
-from fl.flower.wire._retries import retry_cut_connections
-from fl.flower.wire._stopping import silence_revoked_token
 from fl.flower.wire.leftovers import _APPS
-from fl.system import state_directory
-from fl.system.files import storage_error
+from fl.flower.wire.retries import retry_cut_connections
+from fl.flower.wire.stopping import silence_revoked_token
+from fl.system.files import state_directory, storage_error
 
 Run = Callable[[Grid, Context, str], Context]
 """Takes the app's Grid, its context, and where its ServerApp is (``module:attribute``)."""

@@ -23,8 +23,8 @@ from flwr.superlink.cli.flower_superlink import flower_superlink
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fl.flower.wire import _migration, access
-from fl.flower.wire._retries import ACQUIRE_TASK
+from fl.flower.wire import access, migration
+from fl.flower.wire.retries import ACQUIRE_TASK
 
 LONG_POLL_S = 5.0
 """Well below the executor's timeout of 30 s, and within the time that SuperLink gets to shut down."""
@@ -42,7 +42,7 @@ def main() -> None:
 
 def _prepare() -> None:
     """Do what every start needs. Call this after adding other middleware, so that the guard is the outermost."""
-    _migration.migrate_for(sys.argv)
+    migration.migrate_for(sys.argv)
     access.require_secret(Path(sys.argv[sys.argv.index("--ssl-ca-certfile") + 1]))
 
 

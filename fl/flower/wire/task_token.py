@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.system import fork_server, processes
+from fl.system.processes import fork_server, supervision
 
 LAUNCHER_ENV_VAR = "FEDFLEET_TASK_LAUNCHER"
 """In the executor's environment, the script that replaces Flower's program of that name, and calls ``restore``."""
@@ -45,9 +45,9 @@ def _start(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     token = argv.pop(position + 1)
     del argv[position]
     if argv[0] == (launcher := Path(os.environ[LAUNCHER_ENV_VAR])).name:
-        argv = fork_server.forked_command([*processes.script(launcher), *argv[1:]])
+        argv = fork_server.forked_command([*supervision.script(launcher), *argv[1:]])
     else:
-        argv = processes.python("fl.flower.wire.task_token", processes.program(argv[0]), *argv[1:])
+        argv = supervision.python("fl.flower.wire.task_token", supervision.program(argv[0]), *argv[1:])
     return subprocess.Popen(argv, env={**os.environ, _ENV_VAR: token}, **options)
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config.names import printable
 from fl.errors import ConfigError
-from fl.report.analysis import _labels, _methods, analysis_tables
+from fl.report.analysis import analysis_tables, labels, methods
 from fl.report.csv_format import table_csv
 from fl.report.formatting import names
 from fl.report.result import read_result
@@ -89,12 +89,12 @@ class AnalysisResult:
     @property
     def parts(self) -> Mapping[str, AnalysisResult]:
         """The result of each analysis of a study, by name; empty for a single analysis."""
-        return {name: AnalysisResult(part) for name, part in _labels.parts(self.data).items() if name}
+        return {name: AnalysisResult(part) for name, part in labels.parts(self.data).items() if name}
 
     @property
     def methods(self) -> str:
         """A draft of a paper's methods paragraph; empty if the result was stored without its settings."""
-        return _methods.methods(self.data)
+        return methods.methods(self.data)
 
     @property
     def summary(self) -> Mapping[str, Any]:

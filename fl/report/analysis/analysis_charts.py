@@ -13,7 +13,6 @@ from collections.abc import Sequence
 
 from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting
-from fl.report.analysis._labels import Names
 from fl.report.analysis.analysis_tables import (
     INTERCEPT,
     RATIO_COLUMNS,
@@ -27,6 +26,7 @@ from fl.report.analysis.analysis_tables import (
     standard_rows,
     time_text,
 )
+from fl.report.analysis.labels import Names
 from fl.report.render import charts
 from fl.report.render.charts import Axis, Chart, Shape, Tick
 

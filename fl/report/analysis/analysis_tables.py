@@ -16,10 +16,10 @@ from typing import Any, TypeGuard
 from rich.cells import cell_len, chop_cells
 
 from fl import console
-from fl.config._task_specs import analysis_spec
 from fl.config.names import printable
+from fl.config.task_specs import analysis_spec
 from fl.report import data, formatting, result
-from fl.report.analysis import _labels, _table_one
+from fl.report.analysis import labels, table_one
 from fl.system.text import counted
 
 Row = Mapping[str, Any]
@@ -102,12 +102,12 @@ def _subgroup_rows(found: Row) -> list[Row]:
     rows = [row for row in _built_in_rows(found, "subgroups") if row.get("note") != "reference"]
     has_terms, lines = len({row["term"] for row in rows}) > 1, list[Row]()
     for (term, column), grouped in itertools.groupby(rows, key=lambda row: (row["term"], row["subgroup"])):
-        own, indent = list(grouped), _table_one.INDENT * has_terms
+        own, indent = list(grouped), table_one.INDENT * has_terms
         if column or has_terms:
             name, p = (indent + column, p_value(own[0]["p_interaction"])) if column else (term, "")
             lines.append({"term": name, "is_heading": True, "coefficient": None, "p": p})
         for row in own:
-            name = f"{_table_one.INDENT}{row['level']}" if column else "Overall"
+            name = f"{table_one.INDENT}{row['level']}" if column else "Overall"
             lines.append({**row, "term": indent + name, "p": ""})
     return lines
 
@@ -251,7 +251,7 @@ def notes(found: Row) -> list[str]:
     if "name" in found:  # the study has the other notes
         return lines
     sums = counted(found["sums"], "sum")
-    if found["secure"] and any(_built_in_rows(part, "site_estimates") for part in _labels.parts(found).values()):
+    if found["secure"] and any(_built_in_rows(part, "site_estimates") for part in labels.parts(found).values()):
         lines.append(f"Computed from {sums} with secure aggregation, but estimates by site reveal a site's own sums.")
     elif found["secure"]:
         lines.append(f"Computed from {sums} with secure aggregation: the centre saw only totals over all sites.")
@@ -264,11 +264,11 @@ def notes(found: Row) -> list[str]:
 
 def as_text(found: Row, width: int) -> str:
     """Return a result as text of this width, without control characters."""
-    found = _labels.labelled(found)
+    found = labels.labelled(found)
     blocks = [_wrap(found["title"], width)]
     if "name" in found:
         blocks = [[*_wrap(f"{found['name']}: {found['title']}", width), "-" * min(width, 80)]]
-    blocks += [[as_text(part, width)] for name, part in _labels.parts(found).items() if name]
+    blocks += [[as_text(part, width)] for name, part in labels.parts(found).items() if name]
     for index, table in enumerate(tables(found, MAX_TEXT_ROWS)):
         if "name" in found and table.name == "survival" and "survival_at" in found["tables"]:
             continue
@@ -319,7 +319,7 @@ def side_by_side(results: Mapping[str, Row]) -> console.Table:
     estimates: list[dict[str, str]] = []
     for whole in results.values():
         column = {}
-        for name, found in _labels.parts(whole).items():
+        for name, found in labels.parts(whole).items():
             prefix = f"{name}: " if name else ""
             if rows := standard_rows(found, "coefficients"):
                 column[f"{prefix}estimate"] = f"{found['ratio'] or 'coefficient'} ({interval_heading(found)})"
@@ -360,7 +360,7 @@ def _coefficients(found: Row, rows: Sequence[Row]) -> console.Table:
 
 
 def _survival(found: Row, rows: Sequence[Row]) -> console.Table:
-    time = _labels.Names(found).time() or "time"
+    time = labels.Names(found).time() or "time"
     headings = ["group", time, "at risk", "events", "censored", "survival", interval_heading(found)]
     cells = [
         [
@@ -427,7 +427,7 @@ def _tests(found: Row, rows: Sequence[Row]) -> console.Table:
 
 
 _WHOLE: Mapping[str, Callable[[Row, Sequence[Row]], console.Table] | None] = {
-    "characteristics": _table_one.table_one,
+    "characteristics": table_one.table_one,
     "subgroups": _subgroups,
     "survival_at": _survival,
     **dict.fromkeys(("contrasts", "site_estimates"), _coefficients),

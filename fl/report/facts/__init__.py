@@ -13,7 +13,7 @@ import datetime
 from typing import Any, Literal
 
 from fl.causes import Cause
-from fl.config._run_kinds import RunKind, kind_of
+from fl.config.run_kinds import RunKind, kind_of
 from fl.report.condition import Condition, condition_of
 from fl.report.formatting import Place as Place
 from fl.report.prices import NO_PRICES, Prices

@@ -14,16 +14,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.aggregation import suspension
-from fl.config._run_kinds import is_masked, kind_of
+from fl.aggregation.waiting import suspension
+from fl.config.run_kinds import is_masked, kind_of
 from fl.errors import JournalError
 from fl.journal import events, stored_paths
-from fl.journal._critical_path import parts_of
 from fl.journal.app_run import AppRun
 from fl.journal.checkpoint import model_path
+from fl.journal.critical_path import parts_of
 from fl.journal.event_log import read
 from fl.journal.state import Record, RunState
-from fl.report import _cost
+from fl.report import costing
 from fl.report.facts import Answer, Facts, Outcome, Place, Reason, Round, Run, Session, SiteSummary
 from fl.report.facts.history import History, final_outcomes, with_run_time
 from fl.report.prices import GPUS, NO_PRICES, Prices
@@ -80,10 +80,10 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
     )
 
 
-def _usage(sites: Sequence[SiteSummary], answers: Sequence[Answer]) -> _cost.Usage:
+def _usage(sites: Sequence[SiteSummary], answers: Sequence[Answer]) -> costing.Usage:
     trained = [answer for answer in answers if answer.phase == "train" and answer.outcome == "answered"]
     reporting = {answer.site for answer in trained if answer.wall_s is not None}
-    return _cost.Usage(
+    return costing.Usage(
         energy_j=_known_sum([site.energy_j for site in sites]),
         gpu_s=sum(site.gpu_s for site in sites) if reporting else None,
         cpu_s=_known_sum([site.cpu_s for site in sites]),

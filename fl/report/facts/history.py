@@ -16,8 +16,8 @@ from typing import Any
 from fl.journal import events
 from fl.journal.state import Record, RoundState
 from fl.report.facts import Answer, Attempt, Outcome, Round
-from fl.report.facts._outcomes import Change, unanswered_outcome
 from fl.report.facts.measured import machine, measured, simulated
+from fl.report.facts.outcomes import Change, unanswered_outcome
 
 BYTES_PER_PARAMETER = 4
 """Models are sent as float32."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config._run_kinds import is_masked
+from fl.config.run_kinds import is_masked
 from fl.data.holdout import holdout_of
 from fl.journal.state import RunState
 from fl.report.facts.missing_sites import query_result

@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.causes import Cause
 from fl.config import share_or_count
-from fl.config._run_kinds import kind_of
+from fl.config.run_kinds import kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState

@@ -12,11 +12,11 @@ from typing import Any
 import jinja2
 
 from fl.report import advice, data, diagnostics, formatting, result
-from fl.report._evidence import figures as evidence_figures
-from fl.report._evidence import tables as evidence_tables
-from fl.report._kinds import RESULT_FORMATS, model_labels
-from fl.report.analysis import _labels, _methods, analysis_charts, analysis_tables
+from fl.report.analysis import analysis_charts, analysis_tables, labels, methods
+from fl.report.evidence import figures as evidence_figures
+from fl.report.evidence import tables as evidence_tables
 from fl.report.facts import Facts
+from fl.report.kinds import RESULT_FORMATS, model_labels
 from fl.report.render import templates, timeline, view
 from fl.report.render.templates import asset as asset
 
@@ -88,7 +88,7 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
     """Create the Jinja environment for a package's templates, with the globals that the shared macros need."""
     environment = templates.environment(package)
     environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
-    environment.globals |= {"analysis_labels": _labels, "analysis_methods": _methods.methods}
+    environment.globals |= {"analysis_labels": labels, "analysis_methods": methods.methods}
     environment.globals |= {"data_format": data, "result_format": result}
     environment.globals |= {"evidence_tables": evidence_tables, "evidence_figures": evidence_figures}
     return environment

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from fl.protocol import _time_parts
+from fl.protocol import time_parts
 from fl.report import formatting
 from fl.report.facts import SEVERITY, Answer, Facts, Place, Round
 
@@ -118,7 +118,7 @@ def timeline(entry: Round) -> Timeline:
         attempts=tuple(_attempts(entry)),
         lanes=tuple(shown),
         hidden=len(lanes) - len(shown),
-        parts=_time_parts.describe(entry.parts_s),
+        parts=time_parts.describe(entry.parts_s),
     )
 
 

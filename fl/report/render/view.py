@@ -19,7 +19,7 @@ from fl.config import field_docs
 from fl.console import Table
 from fl.journal.event_log import APP_TABLE
 from fl.metrics import loss_name, main_metric
-from fl.protocol import _time_parts
+from fl.protocol import time_parts
 from fl.report import formatting
 from fl.report.breakdown import LETTERS as LETTERS
 from fl.report.breakdown import NOT_SELECTED, SiteRow
@@ -290,7 +290,7 @@ def round_charts(facts: Facts) -> list[Chart]:
     ]
     durations = [
         Series(part, label, [entry.parts_s.get(part) for entry in rounds])
-        for part, label in _time_parts.LABELS.items()
+        for part, label in time_parts.LABELS.items()
         if part == "aggregation" or any(part in entry.parts_s for entry in rounds)  # a chart needs one series
     ]
     traffic = [

@@ -17,7 +17,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from fl.system import state_directory
+from fl.system.files import state_directory
 
 SERVERAPP_LOG_ENV_VAR = "FEDFLEET_SERVERAPP_LOG"
 """Set by the centre: the file to which ServerApps append their records."""

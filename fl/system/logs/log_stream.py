@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TextIO
 
 from fl.errors import ConfigError, FLError
-from fl.system import state_directory
+from fl.system.files import state_directory
 from fl.system.logs import log_rotation
 from fl.system.logs.log_events import COLOUR, MAX_TRACEBACK_CHARS, Event
 

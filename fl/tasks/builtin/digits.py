@@ -17,10 +17,10 @@ import numpy as np
 
 from fl import seeding
 from fl.arrays import F32, I64
-from fl.config._bounds import PositiveInt, check_bounds
+from fl.config.bounds import PositiveInt, check_bounds
 from fl.data.access import check_inside
 from fl.errors import ConfigError, TaskError
-from fl.system.extras import require
+from fl.system.installation.extras import require
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
 

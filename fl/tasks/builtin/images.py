@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from fl.arrays import F32, I64
 from fl.config import to_dict
-from fl.config._bounds import Range, check_bounds
+from fl.config.bounds import Range, check_bounds
 from fl.data import data_warnings, identities
 from fl.data.access import check_links
 from fl.data.holdout import holdout_of
@@ -28,14 +28,14 @@ from fl.data.images.folders import ImageListing
 from fl.data.images.pixels import Window
 from fl.data.tables import BLANK, holdout_rows
 from fl.errors import ConfigError, TaskError
-from fl.system.encodings import check_encoding
-from fl.system.extras import require
 from fl.system.files import _convert_paths
+from fl.system.files.encodings import check_encoding
+from fl.system.installation.extras import require
 from fl.system.text import counted
 from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task
-from fl.tasks.builtin._filter import built_in_option
-from fl.tasks.data._loading.worker_settings import DecodedCache
+from fl.tasks.builtin.row_filter import built_in_option
+from fl.tasks.data.loading.worker_settings import DecodedCache
 from fl.tasks.data.summary import DataSummary, summarise
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ class Images(Task):
 
         if self._base:
             require("transformers", extra="text")
-            from fl.tasks.builtin._backbone import Classifier
+            from fl.tasks.builtin.backbone import Classifier
 
             return Classifier(self._base, len(self._classes()), self.size, fine_tune=bool(self.fine_tune))
         layers: list[nn.Module] = []

@@ -32,7 +32,7 @@ from fl.data.tables import as_text
 from fl.errors import TaskError
 from fl.tasks import hub
 from fl.tasks.builtin import chat
-from fl.tasks.builtin._pooler import ClassifierWithPooler
+from fl.tasks.builtin.pooler import ClassifierWithPooler
 
 IGNORE_INDEX = -100
 """Marks padding in inputs, and positions without a label in targets. Cross entropy ignores this index."""
@@ -98,25 +98,25 @@ class Options(Protocol):
     """The options of the task ``text`` that determine its model."""
 
     @property
-    def base(self) -> Path: ...  # noqa: D102
+    def base(self) -> Path: ...
     @property
-    def classes(self) -> Sequence[object]: ...  # noqa: D102
+    def classes(self) -> Sequence[object]: ...
     @property
-    def max_tokens(self) -> int: ...  # noqa: D102
+    def max_tokens(self) -> int: ...
     @property
-    def rank(self) -> int: ...  # noqa: D102
+    def rank(self) -> int: ...
     @property
-    def alpha(self) -> float | None: ...  # noqa: D102
+    def alpha(self) -> float | None: ...
     @property
-    def target_modules(self) -> Sequence[str]: ...  # noqa: D102
+    def target_modules(self) -> Sequence[str]: ...
     @property
-    def dtype(self) -> str: ...  # noqa: D102
+    def dtype(self) -> str: ...
     @property
-    def chat(self) -> bool | None: ...  # noqa: D102
+    def chat(self) -> bool | None: ...
     @property
-    def lora_factors(self) -> str | None: ...  # noqa: D102
+    def lora_factors(self) -> str | None: ...
     @property
-    def keep_head(self) -> bool | None: ...  # noqa: D102
+    def keep_head(self) -> bool | None: ...
 
 
 def model(task: Options) -> Adapted:

@@ -19,12 +19,12 @@ from fl.arrays import F32, I64
 from fl.data import scaling, tables
 from fl.data.tables import holdout_rows
 from fl.errors import ConfigError, TaskError
-from fl.system.extras import require
 from fl.system.files import _convert_paths
+from fl.system.installation.extras import require
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
-from fl.tasks.builtin import _filter, tabular_summary, tabular_survey
+from fl.tasks.builtin import row_filter, tabular_summary, tabular_survey
 from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
 from fl.tasks.builtin.tabular_split import _check_split_categories, split_rows
 
@@ -70,7 +70,7 @@ class Tabular(TabularData):
 
     def model(self) -> nn.Module:
         """Build an MLP with ReLU activations and one output per class, or a single output for regression."""
-        _filter.refuse_network(self._criteria())
+        row_filter.refuse_network(self._criteria())
         require("torch")
         from torch import nn
 
@@ -267,7 +267,7 @@ class Tabular(TabularData):
         if site.access.invalid_rows == "skip":
             site_rows = site_rows[~self.find_blank_rows(table, site)[site_rows]]
         parts, meets = split_rows(self, table, site_rows, site), self._meets(table)
-        return table, {part: _filter.narrow(rows, meets)[0] for part, rows in parts.items()}
+        return table, {part: row_filter.narrow(rows, meets)[0] for part, rows in parts.items()}
 
     def _keys(self, site: Site, part: shards.Part, column: str | None) -> I64 | None:
         if not column:

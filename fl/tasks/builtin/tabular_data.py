@@ -15,18 +15,18 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.config import check_range, to_dict, unknown
-from fl.config._bounds import Finite, Positive, check_bounds
-from fl.data import _logarithms, tables
-from fl.data._expressions import Expression, condition
-from fl.data._grammar import Node
+from fl.config.bounds import Finite, Positive, check_bounds
+from fl.data import logarithms, tables
+from fl.data.expressions import Expression, condition
+from fl.data.grammar import Node
 from fl.data.holdout import holdout_of
-from fl.data.tables import _yes_no, holdout_rows, patients
+from fl.data.tables import holdout_rows, patients, yes_no
 from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
 from fl.predict.manifest import Input
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
-from fl.tasks.builtin import _filter
+from fl.tasks.builtin import row_filter
 
 MAX_SCALED_TARGET = 20
 """Targets larger than this, in units of ``target_std``, make a network diverge at usual learning rates."""
@@ -108,10 +108,10 @@ class TableOptions(Task):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        _filter.refuse_redefined_options(cls)
+        row_filter.refuse_redefined_options(cls)
 
     def _criteria(self) -> list[Node]:
-        return _filter.criteria(self.filter)
+        return row_filter.criteria(self.filter)
 
     def _filter_columns(self) -> list[str]:
         return list(dict.fromkeys(name for criterion in self._criteria() for name in criterion.columns))
@@ -211,7 +211,7 @@ class TabularData(TableOptions):
     def _check_own_map(self, site: Site) -> None:
         """Refuse a site's ambiguous yes/no map under differential privacy, where its warnings stay at the site."""
         for column in site.task.value_map or () if site.secret or site.access.is_lenient else ():
-            if column in self.yes_no and (asked := _yes_no.question(column, self._reader().rules(column, site.task))):
+            if column in self.yes_no and (asked := yes_no.question(column, self._reader().rules(column, site.task))):
                 raise TaskError(f"the site's own {asked}", public=True)
 
     def _read(self, path: Path) -> tables.Table:
@@ -231,7 +231,7 @@ class TabularData(TableOptions):
             numbers=self._numbers(),
             yes_no=self.yes_no,
             listed={self.target: self.classes, **self.categories},
-            encoding=_filter.built_in_option(self, "encoding"),
+            encoding=row_filter.built_in_option(self, "encoding"),
             separator=self.separator,
             decimal=self.decimal,
             header=self.header,
@@ -257,7 +257,7 @@ class TabularData(TableOptions):
         return types.SimpleNamespace(categories={**self.categories, **classes}, dates=self.dates, yes_no=yes_no)
 
     def _conditions(self) -> list[Expression]:
-        return [condition(criterion, self._types(), _filter.KEY) for criterion in self._criteria()]
+        return [condition(criterion, self._types(), row_filter.KEY) for criterion in self._criteria()]
 
     def _read_operand(self, table: tables.Table, column: str) -> F64:
         if column == self.target and self.classes:
@@ -270,11 +270,11 @@ class TabularData(TableOptions):
 
     def _evaluate_criteria(self, table: tables.Table) -> list[F64]:
         """Return each criterion's value in each row: 1, 0, or NaN if a missing value leaves it undecided."""
-        _logarithms.warn(self._criteria())
+        logarithms.warn(self._criteria())
         values = {name: self._read_operand(table, name) for name in self._filter_columns()}
         return [test.evaluate(values) for test in self._conditions()]
 
-    def _meets(self, table: tables.Table) -> list[_filter.Mask]:
+    def _meets(self, table: tables.Table) -> list[row_filter.Mask]:
         """Return the rows that meet each criterion. As in R, an undecided row does not."""
         return [truths == 1 for truths in self._evaluate_criteria(table)]
 

@@ -16,7 +16,7 @@ from fl.data.tables.words import normalise
 from fl.errors import ConfigError
 from fl.tasks import shards
 from fl.tasks.base import Site
-from fl.tasks.builtin import _filter
+from fl.tasks.builtin import row_filter
 from fl.tasks.builtin.tabular_data import TabularData
 
 _COPIES_HINT = "remove the copies (training.class_weights replaces oversampling), or set task.group"
@@ -49,7 +49,7 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
     parts = {part: rows[indices] for part, indices in parts.items()}
     if site.split != "position" and all(map(len, parts.values())) and (unnamed := task._unnamed_patients(table, site)):
         meets = task._meets(table)
-        unnamed.check_disjoint(*(_filter.narrow(parts[part], meets)[0] for part in ("training", "evaluation")))
+        unnamed.check_disjoint(*(row_filter.narrow(parts[part], meets)[0] for part in ("training", "evaluation")))
     return parts
 
 

@@ -14,11 +14,11 @@ from fl.data import tables
 from fl.data.holdout import holdout_of
 from fl.errors import TaskError
 from fl.tasks.base import Site
-from fl.tasks.builtin import _filter
-from fl.tasks.builtin._filter_coding import find_miscoded
+from fl.tasks.builtin import row_filter
+from fl.tasks.builtin.filter_coding import find_miscoded
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
-from fl.tasks.data import _survey_scope
+from fl.tasks.data import survey_scope
 from fl.tasks.data.survey import Column, Survey
 
 T = TypeVar("T")
@@ -63,12 +63,12 @@ def survey(task: TabularData, site: Site) -> Survey:
     attempt(lambda: task.read_targets(table))
     parts = attempt(lambda: split_rows(task, table, site_rows, site))
     # Statistics choose the preprocessing, which must not see the test set. Noised statistics never do.
-    omits_test_set = _survey_scope.is_training_only.get() or not holdout_of(site.split).is_default
+    omits_test_set = survey_scope.is_training_only.get() or not holdout_of(site.split).is_default
     if omits_test_set and not site.secret:
         if parts is None:
             return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
         site_rows = parts["training" if len(parts["training"]) else "evaluation"]
-    site_rows, excluded = _filter.narrow(site_rows, meets or (), keys_N)
+    site_rows, excluded = row_filter.narrow(site_rows, meets or (), keys_N)
     groups = None if keys_N is None else keys_N[site_rows]
     return Survey(
         rows=len(site_rows),

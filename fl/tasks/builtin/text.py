@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import I64
-from fl.config._bounds import Positive, Range, check_bounds
+from fl.config.bounds import Positive, Range, check_bounds
 from fl.data import conversations, data_warnings, identities, tables
 from fl.data.column_mapping import SiteTask
 from fl.data.conversations import Conversation, ConversationError
@@ -21,16 +21,16 @@ from fl.data.holdout import DEFAULT, holdout_of
 from fl.data.tables import holdout_rows, patients
 from fl.data.texts import _read_cells, read_texts
 from fl.errors import ConfigError, TaskError
-from fl.system.extras import require
 from fl.system.files import _convert_paths
+from fl.system.installation.extras import require
 from fl.system.text import counted
 from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
-from fl.tasks.builtin._filter import built_in_option, refuse_redefined_options
-from fl.tasks.builtin._truncation import Truncation
+from fl.tasks.builtin.row_filter import built_in_option, refuse_redefined_options
 from fl.tasks.builtin.tabular_split import of_group
+from fl.tasks.builtin.truncation import Truncation
 from fl.tasks.data.summary import DataSummary, format_error
-from fl.tasks.registry import _unsupported
+from fl.tasks.registry import unsupported
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -143,12 +143,12 @@ class Text(Task):
         _convert_paths(self, "base", "path", "centre")
         check_bounds(self, "task.")
         if type(self) is Text:  # a subclass may read several columns itself
-            _unsupported.check_text_columns({"text": self.text, "target": self.target})
+            unsupported.check_text_columns({"text": self.text, "target": self.target})
         if len(self.classes) == 1:
             raise ConfigError(
                 f"task.classes names only {self.classes[0]}", hint="name two, or none for text generation"
             )
-        for key, hint in (("prompt", f"leave one out; {_unsupported.NO_PAIRS}"), ("chat", "leave one out")):
+        for key, hint in (("prompt", f"leave one out; {unsupported.NO_PAIRS}"), ("chat", "leave one out")):
             if self.classes and getattr(self, key):
                 raise ConfigError(f"task.{key} is for text generation, but task.classes is set", hint=hint)
         cuts_middle = self.truncate == "middle"
@@ -375,7 +375,7 @@ class Text(Task):
 
         if self.classes and pa.types.is_nested(table.texts(self.target).type):
             what = f"column {self.target} holds lists or objects"
-            hint = _unsupported.ONE_LABEL
+            hint = unsupported.ONE_LABEL
             raise TaskError(f"{table.path}: {what}", hint=hint, public=f"{what}; {hint}")
 
     def _source(self, path: Path | None) -> Path:
@@ -547,7 +547,7 @@ class Text(Task):
     ) -> None:
         """Overwrite the inputs and targets of conversations and of shortened prompts, and count what is truncated."""
         from fl.tasks.builtin import chat, lora
-        from fl.tasks.builtin._generation import ExampleEncoder
+        from fl.tasks.builtin.generation import ExampleEncoder
 
         inputs, targets = tensors
         is_pair = bool(self.chat and self.prompt)

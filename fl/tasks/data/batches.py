@@ -1,6 +1,6 @@
 """Builds batches from a dataset in a seeded order, moves them to a device and slices them, for the training loop.
 
-A batch is a pair of inputs and targets (``_loading.structure``). After torch's default collation, the first
+A batch is a pair of inputs and targets (``loading.structure``). After torch's default collation, the first
 dimension of each tensor indexes the examples. A custom collate function may return any layout.
 """
 
@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl.errors import TaskError
-from fl.system._task_times import timed
-from fl.tasks.data._loading import loaders, structure
+from fl.system.current_task.task_times import timed
+from fl.tasks.data.loading import loaders, structure
 from fl.tasks.interface.training import num_batches as num_batches
 
 if TYPE_CHECKING:

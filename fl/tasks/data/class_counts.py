@@ -12,7 +12,7 @@ from fl.arrays import I64
 from fl.errors import TaskError
 from fl.metrics.pooled import MAX_CLASSES, OUTPUTS, class_sum_name
 from fl.tasks.data import batches
-from fl.tasks.data._loading import dtypes, loaders, structure
+from fl.tasks.data.loading import dtypes, loaders, structure
 from fl.tasks.data.units import Part, _protected_people
 from fl.tasks.interface.site import DataSource, Site
 from fl.tasks.runtime.determinism import deterministic

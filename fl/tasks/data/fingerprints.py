@@ -20,8 +20,8 @@ import numpy.typing as npt
 
 from fl.data.identities import Identities
 from fl.errors import TaskError
-from fl.tasks._user_code import code
-from fl.tasks.data._loading import loaders, uncounted
+from fl.tasks.data.loading import loaders, uncounted
+from fl.tasks.user_code import code
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset

@@ -18,7 +18,7 @@ import numpy.typing as npt
 from fl.data import data_warnings
 from fl.data.holdout import Holdout, holdout_of
 from fl.errors import TaskError
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import DataSource, Site
 
 Mask = npt.NDArray[np.bool_]

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from fl.data import data_warnings
 from fl.errors import FLError
 from fl.tasks.data import batches, holdout_marks
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 
 if TYPE_CHECKING:
     from fl.tasks.interface.site import DataSource, Site

@@ -21,7 +21,7 @@ from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
 from fl.errors import TaskError
 from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 
 if TYPE_CHECKING:
     from fl.tasks.interface.site import DataSource, Site

@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import TaskError
-from fl.tasks._user_code import seeds
 from fl.tasks.interface.site import Site
+from fl.tasks.user_code import seeds
 
 Part = Literal["training", "evaluation"]
 PARTS: tuple[Part, ...] = ("training", "evaluation")

@@ -75,7 +75,7 @@ class ServingModule:
         Raises:
             TaskError: If the example is not numeric, or the model fails on it.
         """
-        from fl.tasks.export._inputs import ExampleModule
+        from fl.tasks.export.inputs import ExampleModule
 
         module = ExampleModule(model, example)
         inputs = module.describe(variable_axes)

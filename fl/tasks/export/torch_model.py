@@ -24,23 +24,23 @@ from fl.errors import FLError, TaskError
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Manifest
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema
-from fl.system._error_details import (
+from fl.system.error_details import (
     OnnxRuntimeFailure,
     detail_of,
 )
-from fl.system._formatting import one_line
+from fl.system.formatting import one_line
 from fl.tasks.base import Task
 from fl.tasks.data import batches
-from fl.tasks.data._loading.dtypes import Converter
-from fl.tasks.data._loading.loaders import adapt
-from fl.tasks.data._loading.structure import call_model
+from fl.tasks.data.loading.dtypes import Converter
+from fl.tasks.data.loading.loaders import adapt
+from fl.tasks.data.loading.structure import call_model
 from fl.tasks.export import export_file, onnx_graph
-from fl.tasks.export._inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
-from fl.tasks.export._outputs import WithOutputs
 from fl.tasks.export.export_file import Exported
+from fl.tasks.export.inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
+from fl.tasks.export.outputs import WithOutputs
 from fl.tasks.export.serving import ServingModule
 from fl.tasks.runtime.determinism import deterministic
-from fl.tasks.trainer._outputs import loss_and_outputs
+from fl.tasks.trainer.output_capture import loss_and_outputs
 from fl.tasks.trainer.parameters import load_model
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from fl.tasks.interface._trainer import Feature, Obstacle
+    from fl.tasks.interface.trainer import Feature, Obstacle
 from fl.tasks.interface.training import TrainingConfig
 
 
@@ -80,7 +80,7 @@ class ProximalTerm(TrainingHook):
         self._anchor: dict[str, Tensor] = {}
         self._used: set[str] = set()
 
-    def before_training(self, model: nn.Module, training: TrainingConfig) -> None:  # noqa: D102
+    def before_training(self, model: nn.Module, training: TrainingConfig) -> None:
         if self._given is None:
             self._anchor = {name: w.detach().clone() for name, w in trainable(model).items()}
         else:
@@ -88,7 +88,7 @@ class ProximalTerm(TrainingHook):
                 name: self._given[name].to(w) for name, w in trainable(model).items() if name in self._given
             }
 
-    def correct_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:  # noqa: D102
+    def correct_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
         for name, anchor in self._anchor.items():
             if (gradient := parameters[name].grad) is not None:
                 gradient.add_(parameters[name].detach() - anchor, alpha=self._mu)
@@ -96,5 +96,5 @@ class ProximalTerm(TrainingHook):
             elif name in self._used:  # an earlier batch moved it, so the term still has a gradient
                 parameters[name].grad = (parameters[name].detach() - anchor) * self._mu
 
-    def after_training(self, model: nn.Module, steps: int) -> None:  # noqa: D102
+    def after_training(self, model: nn.Module, steps: int) -> None:
         self._anchor = {}  # as large as the model, and the update needs the memory

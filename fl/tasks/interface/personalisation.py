@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import ClassVar, Literal
 
-from fl.config._bounds import NonNegative, Positive, PositiveInt, check_bounds
+from fl.config.bounds import NonNegative, Positive, PositiveInt, check_bounds
 from fl.errors import ConfigError
 
 MAX_PATTERNS, MAX_PATTERN_CHARS = 100, 200

@@ -16,7 +16,7 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.system.files import _convert_paths
-from fl.tasks.interface import _site_hooks
+from fl.tasks.interface import site_hooks
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
 
@@ -128,7 +128,7 @@ def use_site(site: Site) -> Iterator[None]:
     """Make ``current_site`` return ``site`` in this thread until the block ends."""
     token = _current.set(site)
     try:
-        with _site_hooks.entered(site):
+        with site_hooks.entered(site):
             yield
     finally:
         _current.reset(token)
@@ -137,8 +137,8 @@ def use_site(site: Site) -> Iterator[None]:
 class DataSource(Protocol):
     """The methods of ``fl.tasks.Task`` that its default summary and survey use."""
 
-    def train_data(self, site: Site) -> Any: ...  # noqa: D102
-    def evaluation_data(self, site: Site) -> Any: ...  # noqa: D102
-    def has_stable_split(self, site: Site) -> bool: ...  # noqa: D102
-    def model(self) -> Any: ...  # noqa: D102
-    def predictions(self, outputs: Any, targets: Any) -> tuple[Any, Any]: ...  # noqa: D102
+    def train_data(self, site: Site) -> Any: ...
+    def evaluation_data(self, site: Site) -> Any: ...
+    def has_stable_split(self, site: Site) -> bool: ...
+    def model(self) -> Any: ...
+    def predictions(self, outputs: Any, targets: Any) -> tuple[Any, Any]: ...

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import TaskError
-from fl.tasks.interface import _nested
+from fl.tasks.interface import nested
 
 StateArrays = Mapping[str, npt.NDArray[Any]]
 
@@ -177,8 +177,8 @@ class UnavailableState(SiteState):
 def _copy(arrays: StateArrays | None) -> dict[str, Any] | None:
     if arrays is None:
         return None
-    if _nested.STRUCTURE in arrays:
-        restored: dict[str, Any] = _nested.restore(arrays)
+    if nested.STRUCTURE in arrays:
+        restored: dict[str, Any] = nested.restore(arrays)
         return restored
     return {key: array.copy() for key, array in arrays.items()}
 
@@ -210,11 +210,11 @@ def _convert(name: str, arrays: object, *, keep_types: bool = False) -> StateArr
         problem = "a site state value must be a mapping from strings to arrays, or a state dictionary"
         raise TaskError(f"{name}: {problem}", hint='for one array, pass {"value": array}', public=problem)
     to_array = functools.partial(_to_array, name)
-    if not keep_types and all(isinstance(key, str) and key != _nested.STRUCTURE for key in arrays):
+    if not keep_types and all(isinstance(key, str) and key != nested.STRUCTURE for key in arrays):
         with contextlib.suppress(TaskError):  # then it is not flat
             return {key: to_array(value, "") for key, value in arrays.items()}
     try:
-        return _nested.flatten(arrays, to_array)
+        return nested.flatten(arrays, to_array)
     except RecursionError:
         problem = "a site state value contains itself, or is nested too deeply"
         raise TaskError(f"{name}: {problem}", hint="store a flatter copy", public=problem) from None

@@ -7,7 +7,7 @@ import math
 from typing import Annotated, ClassVar, Literal
 
 from fl.config import check_range
-from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, PositiveShare, Range, check_bounds
+from fl.config.bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, PositiveShare, Range, check_bounds
 from fl.errors import ConfigError
 from fl.tasks.interface.personalisation import PersonalisationConfig
 

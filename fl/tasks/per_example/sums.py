@@ -33,10 +33,10 @@ from fl.arrays import F64, Arrays
 from fl.errors import TaskError
 from fl.tasks.base import Site, Task, check_weights
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.per_example import _whole_site, layers
-from fl.tasks.per_example._batching import sum_records
-from fl.tasks.per_example._mapping import Loss, record_gradients
-from fl.tasks.per_example._model import (
+from fl.tasks.per_example import layers, whole_site
+from fl.tasks.per_example.batching import sum_records
+from fl.tasks.per_example.mapping import Loss, record_gradients
+from fl.tasks.per_example.model import (
     check_model,
     num_classes,
     prepared,
@@ -45,9 +45,9 @@ from fl.tasks.per_example._model import (
     trained_names,
     with_cpu_fallback,
 )
-from fl.tasks.per_example._records import Records, RecordSum
+from fl.tasks.per_example.records import Records, RecordSum
 from fl.tasks.runtime.determinism import deterministic
-from fl.tasks.trainer import _lightning
+from fl.tasks.trainer import lightning_module
 
 CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
@@ -91,7 +91,7 @@ def sum_gradients(
 
     def compute(training: TrainingConfig) -> RecordSum:
         with prepared(task, arrays, records.dataset, training, seed) as (model, device):
-            _lightning.check_per_record(task, model)
+            lightning_module.check_per_record(task, model)
             names = trained_names(model, arrays)
             if class_weights:
                 check_weights(torch.tensor(class_weights), num_classes(task, model, records.dataset, device))
@@ -167,7 +167,7 @@ def clipped_update(
     Raises:
         TaskError: If the site has no records, or the model has buffers that change, which noise would spoil.
     """
-    vector_P, names = _whole_site.clipped_update(task, arrays, site, training, clip=clip, seed=seed)
+    vector_P, names = whole_site.clipped_update(task, arrays, site, training, clip=clip, seed=seed)
     return RecordSum(vector_P, 1, names)
 
 

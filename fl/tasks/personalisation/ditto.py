@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from fl.arrays import Arrays
 from fl.errors import TaskError
 from fl.tasks.base import Task
-from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.hooks import ProximalTerm
+from fl.tasks.interface.trainer import Feature
 from fl.tasks.personalisation.base import LocalTraining, Method
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.trainer.selection import trainer_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -32,7 +32,7 @@ class Ditto(Method):
 
     weight: float | None
 
-    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:  # noqa: D102
+    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:
         if obstacle := trainer_of(task).obstacle(Feature.GRADIENT_HOOKS):
             raise TaskError(
                 f'personalisation.method is "ditto", which changes each gradient, but {obstacle.cause}',
@@ -44,7 +44,7 @@ class Ditto(Method):
     def _epochs_after_update(self, work: LocalTraining) -> int:
         return work.for_personalised_model().training.epochs
 
-    def after_update(self, work: LocalTraining) -> None:  # noqa: D102
+    def after_update(self, work: LocalTraining) -> None:
         import torch
 
         global_model = {name: torch.tensor(array) for name, array in work.arrays.items()}
@@ -52,5 +52,5 @@ class Ditto(Method):
         _, trained = work.for_personalised_model().run(work.site.state.get(STATE) or {}, None, [term])
         work.site.state.put(STATE, trained)
 
-    def personalised_tensors(self, work: LocalTraining, local: Arrays) -> Arrays | None:  # noqa: D102
+    def personalised_tensors(self, work: LocalTraining, local: Arrays) -> Arrays | None:
         return work.site.state.get(STATE)

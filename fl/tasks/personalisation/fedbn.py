@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class FedBN(Method):
     """Keeps the normalisation layers local. Frozen ones stay frozen."""
 
-    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:  # noqa: D102
+    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:
         from torch import nn
         from torch.nn.modules.batchnorm import _NormBase
 

@@ -25,7 +25,7 @@ class FedPer(Method):
 
     patterns: Sequence[str] | None
 
-    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:  # noqa: D102
+    def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:
         if self.patterns is None:
             last = [_layer(name) for name in trainable(model) if name in shared][-1:]
             return [name for name in shared if _layer(name) in last]

@@ -12,6 +12,6 @@ from fl.tasks.personalisation.base import LocalTraining, Method
 class FineTuning(Method):
     """Trains all tensors that are not frozen."""
 
-    def personalised_tensors(self, work: LocalTraining, local: Arrays) -> Arrays | None:  # noqa: D102
+    def personalised_tensors(self, work: LocalTraining, local: Arrays) -> Arrays | None:
         _, trained = work.for_personalised_model().run(local, None)
         return trained

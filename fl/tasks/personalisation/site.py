@@ -15,13 +15,13 @@ import numpy as np
 from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.system import _task_progress
+from fl.system.current_task import task_progress
 from fl.tasks.base import Site, Task, overrides
-from fl.tasks.interface import _kept
-from fl.tasks.interface._trainer import Feature
+from fl.tasks.interface import loaded_parts
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.personalisation import PersonalisationConfig
 from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.personalisation.base import LocalTraining, Method
 from fl.tasks.personalisation.ditto import Ditto
@@ -31,8 +31,8 @@ from fl.tasks.personalisation.finetune import FineTuning
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import loop, parameters
-from fl.tasks.trainer._selection import trainer_of
-from fl.tasks.trainer._unsent import initial_model
+from fl.tasks.trainer.selection import trainer_of
+from fl.tasks.trainer.unsent_tensors import initial_model
 from fl.tasks.weights.frozen import LOCAL, local_names
 
 if TYPE_CHECKING:
@@ -101,13 +101,13 @@ def train(
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, effort=effort)
     method = method_of(training.personalisation)
     update_share = training.epochs / (training.epochs + method._epochs_after_update(work))
-    with _task_progress.part(0.0, update_share), _kept.working(task, "training"):
+    with task_progress.part(0.0, update_share), loaded_parts.working(task, "training"):
         if names := local_names(arrays):
             result, local = work.run(_local(arrays, site), names, hooks)
             site.state.put(LOCAL_STATE, local)
         else:
             result = loop.train(task, arrays, site, training, seed=seed, effort=effort, hooks=hooks)
-    with _task_progress.part(update_share, 1.0), _kept.working(task, "training"):
+    with task_progress.part(update_share, 1.0), loaded_parts.working(task, "training"):
         method.after_update(work)
     return result
 
@@ -129,7 +129,7 @@ def personalise(
         TaskError: If the site has nothing to build it from, or fine-tuning fails.
     """
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, on_result=on_result)
-    with _kept.working(task, "training"):
+    with loaded_parts.working(task, "training"):
         tensors = method_of(training.personalisation).personalised_tensors(work, _local(arrays, site))
     if tensors is None:
         raise TaskError(NOT_TRAINED, public=True)
@@ -159,7 +159,7 @@ def evaluate(
         model = _merged(arrays, local) if (local := _local(arrays, site)) else None
     if model is None:
         return loop.EvaluationResult(0, {})
-    with _kept.working(task, "evaluation"):
+    with loaded_parts.working(task, "evaluation"):
         return loop.evaluate_at_site(task, model, site, training)
 
 

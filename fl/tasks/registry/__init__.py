@@ -12,19 +12,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
-from fl.config._keys import closest
-from fl.config._project import script
+from fl.config import _keys_of, key_matching, load, task_specs, unknown
+from fl.config.key_matching import closest
 from fl.errors import ConfigError, TaskError
+from fl.projects import plugins, script
 from fl.tasks.base import Task
-from fl.tasks.registry import _naming, _unsupported
-from fl.tasks.weights import _adapters, _sent_base
+from fl.tasks.registry import naming, unsupported
+from fl.tasks.weights import adapters, sent_base
 
-BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
+BUILT_IN = {name: spec.path for name, spec in task_specs.TASKS.items()}
 
-_SCRIPT = "fl.tasks._script.task:Script"
+_SCRIPT = "fl.tasks.script.task:Script"
 
-ANALYSES = tuple(_task_specs.ANALYSES)
+ANALYSES = tuple(task_specs.ANALYSES)
 """The built-in tasks that are fitted from sums; see ``fl.analyses``."""
 
 
@@ -50,7 +50,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:
-        if (found := _naming.find(name, options, search_path)) is not None:
+        if (found := naming.find(name, options, search_path)) is not None:
             return _resolve_paths(found, search_path) if search_path else found
         base: type[Any] = Task  # mypy rejects an abstract class as type[T]
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)
@@ -58,11 +58,11 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         error = unknown("task", name, BUILT_IN)
         more = "" if closest(name, BUILT_IN) else "; a custom task is written as my_module:MyTask"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
-    if _adapters.is_built_in_text({"name": name}):
-        _unsupported.check_text_columns(options)
+    if adapters.is_built_in_text({"name": name}):
+        unsupported.check_text_columns(options)
     if name in ANALYSES:
-        _unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
-    with _keys.suggesting(lambda: [*_keys_of(cls, "task"), *_keys.SYNONYMS], {}):
+        unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
+    with key_matching.suggesting(lambda: [*_keys_of(cls, "task"), *key_matching.SYNONYMS], {}):
         task = load(cls, options, table="task")
     return _resolve_paths(task, search_path) if search_path else task
 
@@ -82,6 +82,6 @@ def _resolve_paths(task: Task, directory: Path) -> Task:
     paths = {
         field.name: directory / value
         for field in dataclasses.fields(task)
-        if field.init and isinstance(value := getattr(task, field.name), Path) and not _sent_base.is_reference(value)
+        if field.init and isinstance(value := getattr(task, field.name), Path) and not sent_base.is_reference(value)
     }
     return dataclasses.replace(task, **paths) if paths else task

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fl.config._task_specs import TASKS, spec_of
+from fl.config.task_specs import TASKS, spec_of
 from fl.data.identities import NON_READER_OPTIONS
 from fl.tasks import registry
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Literal
 from fl.config import unknown
 from fl.data import data_warnings
 from fl.errors import ConfigError
-from fl.system import _assigned_gpu, _cuda_probe
-from fl.system.extras import require
+from fl.system.gpu import assigned_gpu, cuda_probe
+from fl.system.installation.extras import require
 
 if TYPE_CHECKING:
     import torch
@@ -81,24 +81,24 @@ def _cuda_problem() -> _CudaProblem | None:
     """Return why the GPU that ``cuda`` stands for cannot compute, if there is one."""
     import torch
 
-    findings = _cuda_probe.examine()
+    findings = cuda_probe.examine()
     if findings.driver_error:
         cause = f"the GPU's driver does not work with torch {torch.__version__}: {findings.driver_error}"
-        return _CudaProblem(cause, "update the driver, or install a build of torch for it", _assigned_gpu.DRIVER_FAILS)
+        return _CudaProblem(cause, "update the driver, or install a build of torch for it", assigned_gpu.DRIVER_FAILS)
     index = torch.cuda.current_device() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
     if gpu := findings.without_kernels.get(index):
         cause = f"torch {torch.__version__} has no kernels for the GPU ({gpu})"
         fix = "install a build of torch for this GPU, or select another with CUDA_VISIBLE_DEVICES"
-        return _CudaProblem(cause, fix, _assigned_gpu.NO_KERNELS)
+        return _CudaProblem(cause, fix, assigned_gpu.NO_KERNELS)
     return None
 
 
 def _warn_of_cpu(problem: _CudaProblem | None) -> None:
     if problem:
-        public = _assigned_gpu.UNUSABLE if _assigned_gpu.is_assigned() else problem.public_warning
-        data_warnings.warn(f"{_assigned_gpu.LOG_PREFIX}, because {problem.cause}; {problem.fix}", public=public)
-    elif _assigned_gpu.is_assigned():
-        data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)
+        public = assigned_gpu.UNUSABLE if assigned_gpu.is_assigned() else problem.public_warning
+        data_warnings.warn(f"{assigned_gpu.LOG_PREFIX}, because {problem.cause}; {problem.fix}", public=public)
+    elif assigned_gpu.is_assigned():
+        data_warnings.warn(assigned_gpu.UNUSABLE, public=assigned_gpu.UNUSABLE)
 
 
 def warn_of_unused_gpus(device: torch.device) -> None:

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from fl.system._trees import remove_tree
+from fl.system.files.trees import remove_tree
 
 _request: contextvars.ContextVar[tuple[Path, set[str]] | None] = contextvars.ContextVar("scratch", default=None)
 """The copy, and the paths that outlast the request."""

@@ -9,8 +9,8 @@ from fl.arrays import Arrays
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from fl.tasks.interface._trainer import Work
-    from fl.tasks.trainer._loops.base import Loop
+    from fl.tasks.interface.trainer import Work
+    from fl.tasks.trainer.loops.base import Loop
 
 
 class Watch:

@@ -11,29 +11,29 @@ from fl.arrays import F32, Arrays, Layout
 from fl.errors import TaskError
 from fl.tasks.base import Site, Task
 from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders, training_set
-from fl.tasks.interface._results import (
+from fl.tasks.data.loading import loaders, training_set
+from fl.tasks.interface.hooks import TrainingHook
+from fl.tasks.interface.results import (
     EvaluationResult as EvaluationResult,
 )
-from fl.tasks.interface._results import (
+from fl.tasks.interface.results import (
     LoopReport as LoopReport,
 )
-from fl.tasks.interface._results import (
+from fl.tasks.interface.results import (
     TrainResult as TrainResult,
 )
-from fl.tasks.interface._trainer import Feature, Progress, Work, features_of
-from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.site import use_site
+from fl.tasks.interface.trainer import Feature, Progress, Work, features_of
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import parameters
-from fl.tasks.trainer._loops.built_in import (
+from fl.tasks.trainer.loops.built_in import (
     SINGLE_EXAMPLE_ERROR as SINGLE_EXAMPLE_ERROR,
 )
-from fl.tasks.trainer._loops.built_in import (
+from fl.tasks.trainer.loops.built_in import (
     class_weights as class_weights,
 )
-from fl.tasks.trainer._selection import trainer_of
-from fl.tasks.trainer._torch_trainer import TorchTrainer
+from fl.tasks.trainer.selection import trainer_of
+from fl.tasks.trainer.torch_trainer import TorchTrainer
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
-from fl.metrics import _examples, combining, pooled, weighted_mean
-from fl.tasks._user_code import code
+from fl.metrics import combining, example_parts, pooled, weighted_mean
 from fl.tasks.base import Task, _uses_training_step, overrides
 from fl.tasks.data import batches
-from fl.tasks.data._loading import structure
-from fl.tasks.trainer import _outputs, _own_loss
-from fl.tasks.trainer._custom_metrics import Corrections, CustomMetrics, Examples, OnEitherDevice, halves
-from fl.tasks.trainer._example_values import ExampleValues
+from fl.tasks.data.loading import structure
+from fl.tasks.trainer import output_capture, own_loss
 from fl.tasks.trainer.class_sums import ClassSums
+from fl.tasks.trainer.custom_metrics import Corrections, CustomMetrics, Examples, OnEitherDevice, halves
+from fl.tasks.trainer.example_values import ExampleValues
+from fl.tasks.user_code import code
 
 if TYPE_CHECKING:
     import torch
@@ -93,7 +93,7 @@ class LossAndMetrics:
         self.ranking: dict[str, float] = {}
         """After ``result``, the AUROC and AUPRC of these examples, for which the sums may be too coarse."""
         self._outputs: Any = None
-        self._calls = _outputs.Outputs()
+        self._calls = output_capture.Outputs()
         called = structure.uncompiled(model) if self._has_steps else model  # the steps call ``self``
         called.register_forward_hook(self._calls, with_kwargs=True)
         self._ratio_metrics = OnEitherDevice(task.ratio_metrics, device.type)
@@ -101,7 +101,7 @@ class LossAndMetrics:
         if not code.is_built_in(task.metrics):
             self._custom = CustomMetrics(OnEitherDevice(task.metrics, device.type), names)
         self._example_values = None
-        if _examples.for_values():
+        if example_parts.for_values():
             ratios = self._ratio_parts if self._has_ratios else None
             self._example_values = ExampleValues(task, OnEitherDevice(task.metrics, device.type), ratios)
 
@@ -154,7 +154,7 @@ class LossAndMetrics:
         outputs = self._last_outputs()
         targets = self._targets_of(count)
         if self._is_ambiguous and self._needs_outputs and not self._model.training:
-            data_warnings.warn(_outputs.AMBIGUOUS, public=_outputs.AMBIGUOUS)
+            data_warnings.warn(output_capture.AMBIGUOUS, public=output_capture.AMBIGUOUS)
         means: Mapping[str, Any]
         if self._is_ambiguous and not self._custom:  # the accuracy of the last call need not be the batch's
             means = {}
@@ -205,7 +205,7 @@ class LossAndMetrics:
         means = {name: averaged[name] for _, values in self._means for name in values}  # in the task's order
         if not self._has_accuracy:
             means.pop("accuracy", None)
-        if self._example_values and (examples := _examples.for_values()):
+        if self._example_values and (examples := example_parts.for_values()):
             self._example_values.add_to(examples)
         self.ranking, class_sums = self._class_sums.result(self._of_classes)
         sums = pooled.add_sums([*self._sums, class_sums])
@@ -351,7 +351,7 @@ class LossAndMetrics:
     def _predictions(self, outputs: Any, targets: Any) -> list[Tensor]:
         if self._is_ambiguous and not overrides(self._task, "predictions"):
             raise FaultError(
-                f"{(self._of_classes or self._of_numbers)[0]} has no outputs to use, because {_outputs.CALLS}",
+                f"{(self._of_classes or self._of_numbers)[0]} has no outputs to use, because {output_capture.CALLS}",
                 hint="call the model with the batch's inputs too, or compute sums in an evaluate method",
                 public=True,
                 key="evaluation.metrics",
@@ -384,7 +384,7 @@ def _evaluating(model: nn.Module) -> Iterator[None]:
 
 def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
     """Whether integer targets can be class labels, unlike counts or ages that a model predicts with several outputs."""
-    return targets.numel() > len(targets) or (targets.long() < _own_loss.logits_in(outputs).shape[1]).all()
+    return targets.numel() > len(targets) or (targets.long() < own_loss.logits_in(outputs).shape[1]).all()
 
 
 def _has_builtin_metrics(task: Task) -> bool:

@@ -20,18 +20,18 @@ import numpy as np
 
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
-from fl.system._task_times import timed
-from fl.tasks._user_code import code, seeds
+from fl.system.current_task.task_times import timed
 from fl.tasks.base import Task, assigns_roles
-from fl.tasks.interface import _kept
+from fl.tasks.interface import loaded_parts
 from fl.tasks.runtime import scratch
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import integer_buffers
-from fl.tasks.trainer._dry_run import build
-from fl.tasks.trainer._unsent import MODEL_SEED
+from fl.tasks.trainer.dry_run import build
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
-from fl.tasks.weights import _adapters
+from fl.tasks.trainer.unsent_tensors import MODEL_SEED
+from fl.tasks.user_code import code, seeds
+from fl.tasks.weights import adapters
 from fl.tasks.weights.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def shared_arrays(task: Task, model: nn.Module, seed: int, local: Collection[str
     Raises:
         TaskError: If no tensor is shared, or a tied tensor would be both local and shared.
     """
-    _adapters.check_head(model)
+    adapters.check_head(model)
     assigned = roles(task, model) | dict.fromkeys(local, "local")
     shared = [name for name, role in assigned.items() if role == "shared"]
     kept = [name for name, role in assigned.items() if role == "local"]
@@ -201,14 +201,14 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     """
     if isinstance(arrays, Path | str):
         with ArrayFile(Path(arrays)) as file:
-            _adapters.check_task(task, file)
+            adapters.check_task(task, file)
             return load_model(task, file.arrays(), local)
     if local is None:
         check_complete(arrays)
     with timed("loading"):
         base = base_of(arrays)
         new_model = functools.partial(_new_model, task, arrays, local, base)
-        run = _kept.run_of(task)
+        run = loaded_parts.run_of(task)
         model = run.model(base, [*arrays, *(local or ())], new_model) if run else new_model()[0]
         with _explaining_unstable_names(task, model):
             _fill(task, model, arrays, local, base)
@@ -224,11 +224,11 @@ def _new_model(
     if base is None:
         with seeds.seeded(MODEL_SEED):
             model = build(task, arrays)
-        _adapters.check_tensors(task, model, arrays)
+        adapters.check_tensors(task, model, arrays)
         return model, ()
     with deterministic(base.seed, cpu, cpu_threads=1), seeds.unchanged():
         model = build(task, arrays, local or {})
-    _adapters.check_tensors(task, model, arrays)
+    adapters.check_tensors(task, model, arrays)
     trained = trained_tensors(task, model)
     with _explaining_unstable_names(task, model):
         _check_base(model, trained, base)

@@ -14,9 +14,9 @@ from collections.abc import Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-from fl.tasks._user_code import seeds
 from fl.tasks.data import batches
 from fl.tasks.runtime import memory
+from fl.tasks.user_code import seeds
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.tasks.base import Task
-from fl.tasks.interface._trainer import Feature, Obstacle
 from fl.tasks.interface.hooks import TrainingHook, trainable
 from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.trainer import Feature, Obstacle
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.trainer.selection import trainer_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -35,7 +35,7 @@ class ControlVariates(TrainingHook):
     def __init__(self, variables: StrategyVariables, state: SiteState) -> None:
         self._variables, self._state = variables, state
 
-    def before_training(self, model: nn.Module, training: TrainingConfig) -> None:  # noqa: D102
+    def before_training(self, model: nn.Module, training: TrainingConfig) -> None:
         import torch
 
         self._training, self._own = training, self._state.get(STATE) or {}
@@ -46,12 +46,12 @@ class ControlVariates(TrainingHook):
             if name in server
         }
 
-    def correct_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:  # noqa: D102
+    def correct_gradients(self, parameters: Mapping[str, nn.Parameter]) -> None:
         for name, correction in self._corrections.items():
             gradient = parameters[name].grad
             parameters[name].grad = correction.clone() if gradient is None else gradient.add_(correction)
 
-    def after_training(self, model: nn.Module, steps: int) -> None:  # noqa: D102
+    def after_training(self, model: nn.Module, steps: int) -> None:
         names, self._corrections = list(self._corrections), {}
         x, c, y = self._variables.model, self._variables["control"], trainable(model)
         step_size = self._training.learning_rate * effective_steps(steps, self._training.momentum)

@@ -16,11 +16,11 @@ from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
 from fl.arrays import F32
-from fl.system.processes import python
+from fl.system.processes.supervision import python
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime.device import choose, choose_precision
-from fl.tasks.trainer import _ranks, loop, parameters
+from fl.tasks.trainer import loop, parameters, rank_processes
 
 BATCH_SIZE = 64
 
@@ -125,8 +125,8 @@ def _compare_with_one_device(device: Any, num_ranks: int) -> float:
     def update() -> F32:
         return np.concatenate([it.ravel() for it in loop.train(task, arrays, _SITE, training, seed=0).update.values()])
 
-    with _ranks.allowed(num_ranks), _ranks.started(device):
-        if _ranks.current() is None:
+    with rank_processes.allowed(num_ranks), rank_processes.started(device):
+        if rank_processes.current() is None:
             sys.exit(1)  # the last line of the log has the reason
         parallel = update()
     alone = update()

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from fl.errors import ConfigError
 from fl.tasks.base import Task, overrides
-from fl.tasks.interface._trainer import Feature
+from fl.tasks.interface.trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.scaffold import ControlVariates
+from fl.tasks.trainer.selection import trainer_of
 
 SITE_METHODS = {"scaffold": ControlVariates}
 

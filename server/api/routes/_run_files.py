@@ -11,7 +11,7 @@ from fastapi import APIRouter, Request
 from fastapi.responses import StreamingResponse
 
 from fl.errors import StorageError
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 from server.api.auth import SIGN_IN_HINT, CurrentUser, Viewer
 from server.api.context import context_of
 from server.api.errors import SignInError

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from fastapi import APIRouter, Path, Query, Request
 
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.api.auth import Operator
 from server.api.context import context_of
 from server.api.routes._requests import BINARY_BODY, body_of, target_project

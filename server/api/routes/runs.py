@@ -11,10 +11,10 @@ from fastapi import APIRouter, Query, Request, Response
 from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
 
-from fl.config import uploads
 from fl.config.toml import parse_toml
 from fl.errors import InputError
-from fl.runfile import _tables
+from fl.projects import uploads
+from fl.runfile import raw_tables
 from server import journals
 from server.actions.users import LOCAL, check_project
 from server.api import run_output
@@ -212,7 +212,7 @@ def start_run(
         upload = None if body.upload is None else uploads.decode(body.upload)
         submit = partial(runs.submit, current.actor, run_file, beside=beside, upload=upload, **submission)
     name = submit_once(request, response, current.name, body, key, submit)
-    if note := _tables.ignored_note(body.config or parse_toml(body.file, "the run file")):
+    if note := raw_tables.ignored_note(body.config or parse_toml(body.file, "the run file")):
         response.headers["Fedfleet-Note"] = note
     return RunName(name=name)
 

@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fl.config._project import imports, limits, manifest, script
-from fl.config._project.imports import Need
-from fl.config._project.modules import Modules
 from fl.errors import ConfigError
-from fl.system._formatting import join_names
+from fl.projects import imports, limits, manifest, script
+from fl.projects.imports import Need
+from fl.projects.modules import Modules
+from fl.system.formatting import join_names
 from server.commands._code.libraries import Libraries
 
 MAX_NAMES = 20

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from fl.config._project.limits import RESERVED_MODULES
+from fl.projects.limits import RESERVED_MODULES
 
 SITE_INSTALLATION = "fedfleet[torch]"
 SITE_MODULES = RESERVED_MODULES | {"PIL", "pyarrow", "safetensors", "scipy", "sklearn", "yaml"}

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from fl import console
-from fl.config._project import manifest
 from fl.config.names import printable
 from fl.errors import ConfigError
+from fl.projects import manifest
 from fl.system.text import counted
 from server.commands._code import trial
 from server.commands._code.findings import Finding, Source

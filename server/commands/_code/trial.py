@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import fl
-from fl.config import plugins
-from fl.config._project.manifest import SOURCE_DIRECTORY
-from fl.system._formatting import one_line
+from fl.projects import plugins
+from fl.projects.manifest import SOURCE_DIRECTORY
+from fl.system.formatting import one_line
 from server.commands._code import trial_process
 from server.commands._code.findings import Finding, Source
 

@@ -84,7 +84,7 @@ class _Watcher:
 def _build_model(task: Any, bundle: Path) -> Exception | None:
     """Run ``model``. Raise the error if the bundle lacks something, and return any other: a site may not have it."""
     from fl.analyses import Analysis
-    from fl.tasks._user_code import meta_model
+    from fl.tasks.user_code import meta_model
 
     if isinstance(task, Analysis) or meta_model.can_build(task):
         return None
@@ -130,7 +130,7 @@ def _main() -> None:
     order = json.load(sys.stdin)
     sys.path[:] = order["path"]
     from fl.tasks import registry
-    from fl.tasks.registry._naming import check_deployable
+    from fl.tasks.registry.naming import check_deployable
 
     bundle = Path.cwd()
     watcher = _Watcher(Path(order["directory"]), bundle)

@@ -17,15 +17,15 @@ from urllib.parse import urlsplit
 
 import jinja2
 
-from fl.config import _charts, names, unknown
+from fl.config import charts, names, unknown
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError, StorageError
 from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
-from fl.system._file_errors import writing
-from fl.system._loopback import is_loopback
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import writing
+from fl.system.network.loopback import is_loopback
 from server.commands._invitation import containers, values
 from server.commands._invitation.clusters import CLUSTERS
 
@@ -64,13 +64,13 @@ class Invitations:
             raise ConfigError("--values and --namespace do not apply to --cluster none", hint="leave them out")
         if self._engine and namespace is not None:
             raise ConfigError(f"--namespace does not apply to --cluster {kind}", hint="leave it out")
-        self._operator_values = values.read(value_files, _charts.directory(_CHART))
+        self._operator_values = values.read(value_files, charts.directory(_CHART))
         self._version = importlib.metadata.version("fedfleet")
         self._containers: dict[str, containers.Container] = {}
         for site in sites:
             self._check_site(site)
             if self._engine:
-                chart = _charts.directory(_CHART)
+                chart = charts.directory(_CHART)
                 self._containers[site] = containers.describe(site, self._version, self._operator_values, chart)
 
     @property
@@ -123,7 +123,7 @@ class Invitations:
             staging = tempfile.TemporaryDirectory(prefix=".invitation-", dir=self._parent)
         with staging as name:
             staged = Path(name)
-            chart = _charts.package(_CHART, staged).name if self._cluster else ""
+            chart = charts.package(_CHART, staged).name if self._cluster else ""
             token = create_token(site)
             try:
                 write_atomic(staged / "token", token.encode() + "\n", mode=0o600)
@@ -193,7 +193,7 @@ class Invitations:
         return texts
 
     def _chart_values(self, token: JoinToken) -> dict[str, Any]:
-        preset = read_yaml(_charts.directory(_CHART) / "presets" / f"values-{self._kind}.yaml")
+        preset = read_yaml(charts.directory(_CHART) / "presets" / f"values-{self._kind}.yaml")
         of_site: dict[str, Any] = {
             "site": {"id": token.site},
             "gateway": {"addresses": list(token.gateways)},

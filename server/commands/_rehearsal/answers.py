@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 
 from fl.arrays import ArrayFile
-from fl.tasks.data._loading.training_set import OVERLAP, OVERLAP_HINT
-from fl.tasks.interface._evidence import Sets
+from fl.tasks.data.loading.training_set import OVERLAP, OVERLAP_HINT
+from fl.tasks.interface.rehearsal_evidence import Sets
 from server.commands._rehearsal.messages import Training
 
 TOLERANCE = 1e-3

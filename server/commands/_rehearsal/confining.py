@@ -9,12 +9,11 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from fl.config._project import script
+from fl.projects import script
 from fl.runfile import RunConfig
-from fl.system import task_confinement
-from fl.system._confined import task_paths
-from fl.system._confined.referred_calls import SHARED_MEMORY
-from fl.system.task_confinement import Access
+from fl.system.confinement import task_confinement, task_paths
+from fl.system.confinement.referred_calls import SHARED_MEMORY
+from fl.system.confinement.task_confinement import Access
 
 NOT_CONFINED = (
     "this computer cannot confine the code, so the rehearsal does not show whether it needs the network or other files"

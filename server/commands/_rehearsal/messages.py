@@ -6,7 +6,7 @@ import dataclasses
 from pathlib import Path
 
 from fl.runfile import RunConfig
-from fl.tasks.interface._evidence import Evidence, Sets
+from fl.tasks.interface.rehearsal_evidence import Evidence, Sets
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

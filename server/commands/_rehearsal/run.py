@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from fl import console
-from fl.config import plugins
-from fl.config._project.script import is_script
 from fl.config.names import printable
 from fl.errors import ConfigError, TaskError
+from fl.projects import plugins
+from fl.projects.script import is_script
 from fl.runfile import RunConfig
-from fl.system import task_variables
-from fl.system._formatting import one_line
-from fl.system.task_confinement import Access
+from fl.system.confinement.task_confinement import Access
+from fl.system.current_task import task_variables
+from fl.system.formatting import one_line
 from server.commands._code.trial import library_path
 from server.commands._rehearsal import confining
 from server.commands._rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
@@ -34,7 +34,7 @@ _BOOTSTRAP = f"""
 import os, pathlib, pickle, runpy, sys
 path = pathlib.Path(sys.argv.pop(1))
 if access := pickle.loads(path.read_bytes()):
-    from fl.system import task_confinement
+    from fl.system.confinement import task_confinement
     task_confinement.enter(access)
     os.environ["TMPDIR"] = str(path.parent)
 runpy.run_module("{__package__}.site_process", run_name="__main__")

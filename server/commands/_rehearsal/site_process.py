@@ -16,27 +16,27 @@ import numpy as np
 from fl import seeding
 from fl.aggregation import data_checks
 from fl.arrays import ArrayFile, Arrays, Layout, vector_of, write_arrays
-from fl.config._project.script import is_script
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.policy.owner_policy import OPEN
+from fl.projects.script import is_script
 from fl.protocol.operations import IS_IDLE, Evaluate, Initialise, Operation, Train
 from fl.protocol.port import Reply, Request
 from fl.protocol.site_state import StateRef
 from fl.queries.statistics import Moments
 from fl.runfile import DataSection, options
-from fl.system._formatting import one_line
-from fl.system._task_process import TaskProcess, described_as
+from fl.system.current_task.task_process import TaskProcess, described_as
+from fl.system.formatting import one_line
 from fl.system.standalone import fedfleet_refusals
 from fl.tasks import registry
-from fl.tasks._keep_loaded.run import for_request
 from fl.tasks.base import Site, Task
-from fl.tasks.data._reporting import unreported
-from fl.tasks.interface import _evidence, _kept
+from fl.tasks.data.reporting import unreported
+from fl.tasks.interface import loaded_parts, rehearsal_evidence
 from fl.tasks.interface.site import use_site
-from fl.tasks.runtime import _work_directory
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.keep_loaded.run import for_request
+from fl.tasks.runtime import work_directory
+from fl.tasks.trainer.selection import trainer_of
 from fl.worker.job import WorkerJob
 from fl.worker.state_store import DirectoryStore
 from fl.worker.worker import Worker
@@ -116,8 +116,8 @@ class _Session:
         work_dir = None
         if config.code and config.code._needs_work_directory:
             root = self._order.state.with_suffix(".work")
-            _work_directory.renew(root, None)
-            work_dir = root / _work_directory.FILES
+            work_directory.renew(root, None)
+            work_dir = root / work_directory.FILES
         return Site(
             self._order.data.name,
             self._order.data,
@@ -142,7 +142,7 @@ class _Session:
         last_round = max((step.round for step in self._order.steps), default=None)
         worker = _RaisingWorker(kept.task, training, self._site(), policy=OPEN, store=store, last_round=last_round)
         request = operation.request(round=number, attempt=1, seed=seeding.derive(self._config.run.seed, seed))
-        with _kept.using(kept):
+        with loaded_parts.using(kept):
             return worker.answer(request, arrays, state=state)
 
     def _initialise(self) -> None:
@@ -157,7 +157,7 @@ class _Session:
         models = self._order.models
         start = self._read(step.start)
         rate = self._config.training.learning_rate_in(step.round, max(2, self._config.run.rounds))
-        with _evidence.collecting() as evidence:
+        with rehearsal_evidence.collecting() as evidence:
             reply = self._ask(Train(overrides={"learning_rate": rate}), start, number=step.round, seed=step.seed)
         update = reply.arrays
         assert update is not None

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
+from fl.config import remembered_login
 from fl.config.names import printable
+from fl.config.remembered_login import Login
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link.identity import GATEWAY_NAME
-from fl.system import _login
-from fl.system._file_errors import reading, writing
-from fl.system._login import Login
-from fl.system.encodings import file_encoding
 from fl.system.files import read_secret
+from fl.system.files.encodings import file_encoding
+from fl.system.files.file_errors import reading, writing
 from server.commands import connect
 from server.commands._options import Centre
 from server.commands.access.created_tokens import show_created
@@ -77,10 +77,12 @@ def login(
             console.say(f"nothing was saved; for another login, use fl server user token {given.user} --login")
         raise
     with contextlib.suppress(ConfigError):
-        if (previous := _login.load()).url != verified.url:
+        if (previous := remembered_login.load()).url != verified.url:
             console.say(f"this replaces the login to {previous.url}, whose token is not revoked")
-    _login.save(verified)
-    console.say(f"logged in to {verified.url} as {verified.user} ({printable(user.role)}); saved in {_login.path()}")
+    remembered_login.save(verified)
+    console.say(
+        f"logged in to {verified.url} as {verified.user} ({printable(user.role)}); saved in {remembered_login.path()}"
+    )
     _warn_if_overridden()
 
 
@@ -94,26 +96,26 @@ def logout(
 
     Also ends the dashboard sessions that the token opened. If the centre does not confirm, the login is kept.
     """
-    if not _login.exists():
+    if not remembered_login.exists():
         console.say("no centre is remembered")
         return
     if not keep_token:
         _revoke_remembered()
-    with writing(_login.path()):
-        _login.path().unlink()
+    with writing(remembered_login.path()):
+        remembered_login.path().unlink()
     validity = "; its token stays valid until it expires or is revoked" if keep_token else ""
-    console.say(f"deleted {_login.path()}{validity}")
+    console.say(f"deleted {remembered_login.path()}{validity}")
 
 
 def _revoke_remembered() -> None:
     from server.actions.users import digest
     from server.client._remembered import LoginClient, open_client
 
-    file = _login.path()
+    file = remembered_login.path()
     try:
         # Unlike ``load``, this accepts a file that others can read, whose token needs revoking all the more.
-        remembered = _login.decode(file.read_text(encoding="utf-8", errors="replace"), str(file))
-        _login.check_url(remembered.url)
+        remembered = remembered_login.decode(file.read_text(encoding="utf-8", errors="replace"), str(file))
+        remembered_login.check_url(remembered.url)
     except (OSError, ConfigError) as err:
         raise ConfigError(
             f"{file} is not a readable login, so no token was revoked",
@@ -141,7 +143,7 @@ def _revoke_remembered() -> None:
 
 def whoami(as_json: AsJson = False) -> None:
     """Show the remembered centre, and check your access to it."""
-    remembered = _login.load()
+    remembered = remembered_login.load()
     _warn_if_overridden()
     user = _authenticate(remembered)
     facts = {
@@ -151,16 +153,16 @@ def whoami(as_json: AsJson = False) -> None:
         "expires": remembered.expires or None,
         "ca": "remembered" if remembered.ca else "system",
         "tls_name": remembered.tls_name or None,
-        "file": str(_login.path()),
+        "file": str(remembered_login.path()),
     }
     rows = [(key.replace("_", " "), printable(value)) for key, value in facts.items() if value]
-    print_rows({**facts, "overridden_by": _login.selector() or None}, ["", ""], rows, as_json=as_json)
+    print_rows({**facts, "overridden_by": remembered_login.selector() or None}, ["", ""], rows, as_json=as_json)
 
 
 def template(centre: Centre) -> Login:
     """Return a login without a token for the selected centre. A centre does not know how its users reach it."""
     if centre.is_remembered:
-        remembered = _login.load()
+        remembered = remembered_login.load()
         return Login(url=remembered.url, ca=remembered.ca, tls_name=remembered.tls_name)
     if url := centre.server or os.environ.get(connect.SERVER_VARIABLE):
         ca = centre.ca or os.environ.get(connect.CA_VARIABLE)
@@ -187,17 +189,17 @@ def _read_login(url: str | None, token_file: Path | None) -> Login:
         text = typer.prompt("Access token", hide_input=True, err=True).strip()
     else:
         text = ""
-    if _login.is_token(text):
+    if remembered_login.is_token(text):
         return Login(token=text)
     if text:
-        return _login.decode(text, str(token_file or "the input"))
+        return remembered_login.decode(text, str(token_file or "the input"))
     if url is not None:  # the remembered token must not go to an address from the command line
         raise ConfigError(
             "stdin has no login or access token",
             hint="pipe fl server user add NAME --login into this command; if NAME exists, use token instead of add",
             code="no_token",
         )
-    remembered = _login.load()
+    remembered = remembered_login.load()
     console.say("no new login was given, so the remembered token is kept")
     return remembered
 
@@ -215,7 +217,7 @@ def _read_certificates(file: Path) -> str:
 def _candidates(given: Login, url: str | None, tls_name: str, *, is_ca_explicit: bool) -> Iterator[Login]:
     """Yield the ways to verify the server. The token is sent only after a TLS handshake has succeeded."""
     address = (url or given.url).rstrip("/")
-    _login.check_url(address)
+    remembered_login.check_url(address)
     if address == given.url:
         yield dataclasses.replace(given, tls_name=tls_name or given.tls_name)
         return
@@ -284,5 +286,5 @@ def _with_current_authorities(verified: Login) -> Login:
 
 
 def _warn_if_overridden() -> None:
-    if selector := _login.selector():
+    if selector := remembered_login.selector():
         console.warn(f"commands here do not use the remembered centre, because {selector} selects one")

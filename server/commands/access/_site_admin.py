@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.config import remembered_login
 from fl.link.token import JoinToken
-from fl.system import _login
 from server.actions import Actions, recovery
 from server.commands import connect
 from server.commands.centre.recovery import as_facts
@@ -124,14 +124,16 @@ def site_admin(
     A state directory takes precedence over ``FEDFLEET_SERVER``, so that it also works while the centre is down.
     """
     has_variable = bool(os.environ.get(connect.SERVER_VARIABLE))
-    is_local = home is not None or bool(_login.local_selector())
-    if server or _login.is_selected(home, server) or (has_variable and not is_local):
+    is_local = home is not None or bool(remembered_login.local_selector())
+    if server or remembered_login.is_selected(home, server) or (has_variable and not is_local):
         from server.client._membership import RemoteSiteAdmin
 
         with connect._open(RemoteSiteAdmin, home, server, token_file, ca, proxy=proxy) as client:
             yield client
         return
-    if home is None and is_local and (has_variable or _login.exists()) and not is_quiet:
-        console.say(f"note: using {choose(home).path} and not the remote centre, because of {_login.local_selector()}")
+    if home is None and is_local and (has_variable or remembered_login.exists()) and not is_quiet:
+        console.say(
+            f"note: using {choose(home).path} and not the remote centre, because of {remembered_login.local_selector()}"
+        )
     with open_actions(home) as (actions, actor):
         yield LocalSiteAdmin(actions, actor)

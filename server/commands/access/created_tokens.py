@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from fl import console
-from fl.commands._output import print_rows
+from fl.commands.output import print_rows
 from fl.config.names import printable
 
 if TYPE_CHECKING:

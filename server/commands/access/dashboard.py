@@ -9,7 +9,7 @@ import sys
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import ConfigError, FLError, UnreachableError
 from server.commands.centre.server import HomeOption
 from server.home import Home, choose

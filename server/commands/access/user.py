@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.config import unknown
 from fl.errors import StorageError
 from fl.system.files import write_atomic
@@ -20,7 +20,7 @@ from server.commands._options import Centre, ConnectedGroup, TokenOut
 from server.commands.access.created_tokens import show_created
 
 if TYPE_CHECKING:
-    from fl.system._login import Login
+    from fl.config.remembered_login import Login
     from server.commands.access.user_admin import UserAdmin
     from server.views.model.models import TokenRow
 

@@ -12,18 +12,18 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands import roster as offline
-from fl.commands._options import PasswordFile
+from fl.commands.options import PasswordFile
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
 from fl.link.identity import PublicKeys
-from fl.secagg._roster_review import Change, read_record, record_file, review
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import Roster, iso, parse_roster, sign_roster
+from fl.secagg.roster_review import Change, read_record, record_file, review
 from fl.secagg.storage import read_identity, read_roster_file
 from fl.system.files import Lock, check_exists, write_atomic
 from fl.system.text import counted
 from server.commands._options import Centre, ConnectedGroup, administers
+from server.commands.centre import roster_files as offline
 
 app = ConnectedGroup(
     help="Sign and install the list of sites for secure aggregation.",

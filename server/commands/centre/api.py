@@ -9,9 +9,10 @@ from typing import Annotated
 import typer
 
 from fl.errors import ConfigError
-from fl.flower.wire._versions import require_supported_flower
-from fl.system import portable, state_directory
-from fl.system.processes import interrupt_on_signals
+from fl.flower.wire.versions import require_supported_flower
+from fl.system.files import state_directory
+from fl.system.machine import portable
+from fl.system.processes.supervision import interrupt_on_signals
 from server.commands.centre.server import HomeOption
 from server.home import choose
 

@@ -9,8 +9,9 @@ from typing import Annotated
 
 import typer
 
-from fl.flower.wire._versions import require_supported_flower
-from fl.system import _command_line, portable
+from fl.flower.wire.versions import require_supported_flower
+from fl.system.current_task import command_line
+from fl.system.machine import portable
 from server.home import choose
 
 
@@ -23,11 +24,11 @@ def gateway(
     """
     portable.require_linux("fl server gateway")
     require_supported_flower()
-    from fl.system.processes import python
+    from fl.system.processes.supervision import python
     from server.processes.gateway import ENVIRONMENT
 
     if ENVIRONMENT.items() - os.environ.items():  # gRPC has already read its environment, so re-execute
-        restart_argv = python("fl.cli", *_command_line.own_arguments())
+        restart_argv = python("fl.cli", *command_line.own_arguments())
         os.execve(sys.executable, restart_argv, {**os.environ, **ENVIRONMENT})  # noqa: S606, our own program, again
     from server.gateway.process import run
 

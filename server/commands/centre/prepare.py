@@ -12,8 +12,8 @@ from fl import config as configs
 from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError, FLError
 from fl.secagg.storage import read_public_key
-from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
+from fl.system.files.modes import restore_modes
 from server.commands.centre.recovery import print_erasures, print_rollback
 from server.commands.centre.server import HomeOption, JournalsOption, parse_journals
 from server.commands.local_actions import open_actions, operator

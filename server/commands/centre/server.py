@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Annotated, Literal, cast
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_rows
 from fl.config import unknown
 from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.secagg.storage import read_public_key
-from fl.system.disk import size_bytes
+from fl.system.files.disk import size_bytes
 from fl.system.text import counted
 from server.commands._options import Centre, administers
 from server.commands._options import HomeOption as HomeOption

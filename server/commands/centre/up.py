@@ -10,12 +10,12 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.config import unknown
-from fl.flower.wire._versions import require_supported_flower
-from fl.system import portable
+from fl.flower.wire.versions import require_supported_flower
 from fl.system.logs import log_stream
-from fl.system.processes import Group, interrupt_on_signals
+from fl.system.machine import portable
+from fl.system.processes.supervision import Group, interrupt_on_signals
 from server.home import choose
 from server.processes import discovery
 

@@ -8,10 +8,10 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
-from fl.commands._output import print_result, print_rows
+from fl.commands.options import AsJson
+from fl.commands.output import print_result, print_rows
 from fl.errors import ConfigError
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 from server.commands import _completion, retention
 from server.commands._options import Centre, ConnectedGroup, UsedDataset, UsedSite
 from server.commands.connect import Dataset, Purpose, Sites

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fl import console
-from fl.commands._output import print_rows
+from fl.commands.output import print_rows
 from fl.config.names import printable
 from fl.report import formatting, result
 from fl.secagg.roster import iso

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.errors import ConfigError, StorageError
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 from server.commands import _completion
 from server.commands._options import Centre, connected
 
@@ -144,7 +144,7 @@ def _fetch(client: Client, number: int, digest: str, path: Path) -> None:
     Raises:
         StorageError: If the file differs from the digest.
     """
-    from fl.system.digests import is_intact
+    from fl.system.files.digests import is_intact
 
     with path.open("wb") as file:
         file.writelines(client.download(str(number)))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from fl import console
-from fl.commands._output import print_rows
+from fl.commands.output import print_rows
 from fl.errors import AliasMovedError, ConfigError, RefusedError
 from fl.runfile import RunConfig
 from server.commands import data_client

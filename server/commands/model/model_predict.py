@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
-from fl.commands._options import Encoding
+from fl.commands.options import Encoding
 from fl.system.files import check_exists
 from fl.system.text import counted
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import read_secret, write_atomic

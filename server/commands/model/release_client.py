@@ -20,8 +20,8 @@ from fl.errors import BusyError, ConfigError, SitesError, StorageError, Unreacha
 from fl.protocol.tags import Tag, has_tag
 from fl.serving import signing
 from fl.serving.release import _SCHEMA_FORMAT, DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
-from fl.system._formatting import join_names
-from fl.system.digests import file_digest
+from fl.system.files.digests import file_digest
+from fl.system.formatting import join_names
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

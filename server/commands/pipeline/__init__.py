@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson
+from fl.commands.options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
 from server.commands._options import Centre, ConnectedGroup
@@ -230,7 +230,7 @@ def release(
     """
     from fl.secagg.storage import read_identity
     from fl.system.files import check_exists
-    from fl.system.processes import interrupt_on_signals
+    from fl.system.processes.supervision import interrupt_on_signals
     from server.commands.model import release_client
     from server.commands.pipeline import pipeline_releaser
     from server.commands.run.run_client import as_plain

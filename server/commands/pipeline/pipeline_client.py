@@ -11,7 +11,7 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any
 
 from fl import console
-from fl.commands._output import print_rows
+from fl.commands.output import print_rows
 from fl.config.names import printable
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, RefusedError, RunError, StorageError, UnreachableError

@@ -12,16 +12,17 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import located, names, plugins, uploads
-from fl.config._project.section import CodeSection
-from fl.config._spelling import british
+from fl.config import located, names
+from fl.config.spelling import british
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError, TaskError
-from fl.runfile import RunConfig, _tables, _written, defaults, options
-from fl.system._file_errors import reading
+from fl.projects import plugins, uploads
+from fl.projects.section import CodeSection
+from fl.runfile import RunConfig, defaults, options, raw_tables, written
+from fl.system.files.file_errors import reading
 from fl.tasks import registry
-from fl.tasks.registry._naming import check_source
-from fl.tasks.weights._sent_base.local import with_source
+from fl.tasks.registry.naming import check_source
+from fl.tasks.weights.sent_base.local import with_source
 from server.commands._code import report
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
@@ -143,7 +144,7 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                     Gate.from_dict(value)
                 definition[key] = _with_absolute_paths(value, base) if key == "run" else value
                 if key == "run" and ":" in (task := value["task"]["name"]):
-                    files = _read_code(task, base, RunConfig.from_dict(_tables.deployed(value)).code)
+                    files = _read_code(task, base, RunConfig.from_dict(raw_tables.deployed(value)).code)
                     try:
                         check_source(task, files)  # no import: a dry run may read an unreviewed pull request
                     except TaskError as err:
@@ -170,10 +171,10 @@ def _read_code(task: str, directory: Path, code: CodeSection | None = None) -> d
 def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, Any]:
     """Validate a run file, and resolve its paths against its directory as ``fl run start`` does."""
     config, base = RunConfig.from_dict(tables), Path(os.path.abspath(directory))
-    tables = _tables.deployed(tables)  # so that a change to the simulation does not update the pipeline
-    if not _written.is_stored(tables):
+    tables = raw_tables.deployed(tables)  # so that a change to the simulation does not update the pipeline
+    if not written.is_stored(tables):
         as_written = functools.partial(RunConfig.from_tables, is_stored=True)
-        tables = defaults.expanded(_tables.respelled(RunConfig, tables), as_written)
+        tables = defaults.expanded(raw_tables.respelled(RunConfig, tables), as_written)
     if model := config.run.initial_model:
         tables = {**tables, "run": {**tables["run"], "initial_model": os.path.normpath(base / model)}}
     if config.run.send_base:

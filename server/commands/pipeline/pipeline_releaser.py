@@ -24,9 +24,9 @@ from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from fl import console
-from fl.config import plugins, uploads
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, RefusedError, StorageError, UnreachableError
+from fl.projects import plugins, uploads
 from server.commands.model import release_client
 from server.settings.pipeline import PipelineConfig, ReleaseConfig, combined, flattened
 
@@ -219,7 +219,8 @@ def _verified_code(config: PipelineConfig, directory: Path | None) -> Iterator[P
     with tempfile.TemporaryDirectory(prefix="fl-code-") as temporary:
         copy = Path(temporary).resolve()
         plugins.write_files(files, copy)
-        # Ahead of PYTHONPATH, which may have another version. The slash keeps fl.config.plugins from moving the entry.
+        # Ahead of PYTHONPATH, which may have another version. The slash keeps fl.projects.plugins from moving the
+        # entry.
         sys.path.insert(0, f"{copy}/")
         try:
             yield copy

@@ -16,10 +16,10 @@ import click
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, Overrides
-from fl.commands._wheels.command import wheels
-from fl.config._run_kinds import CATEGORY_TITLES
+from fl.commands.options import AsJson, Overrides
+from fl.commands.wheels.command import wheels
 from fl.config.overrides import parse_overrides
+from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
 from server.commands import _completion, retention
@@ -101,7 +101,7 @@ def start(
         raise ConfigError(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
-    from fl.runfile import RunConfig, _tables
+    from fl.runfile import RunConfig, raw_tables
     from server import journals
     from server.commands import _settings
     from server.commands.run import run_client
@@ -110,7 +110,7 @@ def start(
     config = None
     printed = []
     if file:
-        loaded = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
+        loaded = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or []))
         config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
         config = journals.with_study(config, dataset, purpose)
         printed = _settings.review(loaded, file)

@@ -16,11 +16,11 @@ from fl import console
 from fl.config.toml import read_toml
 from fl.errors import BusyError, ConfigError, FLError, StorageError, TaskError, UnreachableError
 from fl.protocol.port import EVALUATION
-from fl.report import _history
-from fl.runfile import RunConfig, _tables, options
+from fl.report import history
+from fl.runfile import RunConfig, options, raw_tables
 from fl.tasks import Task, registry
-from fl.tasks.registry import _naming
-from fl.tasks.weights._sent_base.local import with_local_base
+from fl.tasks.registry import naming
+from fl.tasks.weights.sent_base.local import with_local_base
 from fl.workflows import export as workflow
 from server import journals
 from server.client import Client
@@ -115,7 +115,7 @@ class Federation(Client):
         if isinstance(run, RunConfig):
             loaded = run.as_new_run(changes)
         else:
-            loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(RunConfig, tables, changes)))
+            loaded = RunConfig.from_dict(raw_tables.plain(raw_tables.overridden(RunConfig, tables, changes)))
         config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = _settings.review(loaded, file)
         fields = cast("AppFields", dict(submission))
@@ -143,7 +143,7 @@ def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -
     tables = run.to_dict() if isinstance(run, RunConfig) else dict(run) if isinstance(run, Mapping) else {"task": run}
     directory = None
     if not isinstance(task := tables.get("task", {}), Mapping | str):
-        tables["task"], directory = _naming.reference(task, portable=True)
+        tables["task"], directory = naming.reference(task, portable=True)
     return tables, (directory or Path.cwd()) / "<run>"
 
 
@@ -230,7 +230,7 @@ class DeployedRun:
     def history(self) -> pd.DataFrame:
         """Return the metrics so far, indexed by round, with the columns of ``SimulatedRun.history``."""
         rounds = self._client.run(self.name).row.rounds_done
-        return _history.frame(self._curves(), rounds)
+        return history.frame(self._curves(), rounds)
 
     def _curves(self) -> dict[str, dict[str, dict[int, float]]]:
         found: dict[str, dict[str, dict[int, float]]] = {}

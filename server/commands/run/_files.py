@@ -9,12 +9,12 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from fl import console
-from fl.commands._output import print_result, print_rows
+from fl.commands.output import print_result, print_rows
 from fl.config.names import printable
 from fl.errors import InputError, UnreachableError
 from fl.report.formatting import plural
-from fl.system._file_errors import writing
 from fl.system.files import open_atomic
+from fl.system.files.file_errors import writing
 from server.commands.run.run_tables import format_time
 from server.scheduler.states import FINISHED
 from server.views.run._files import RunFile, is_safe

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl import __version__, console
-from fl.commands._output import print_result
+from fl.commands.output import print_result
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.csv_format import table_csv

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from fl import console
 from fl.aggregation import cohort
-from fl.aggregation._limits import untimed_deadline_s
+from fl.aggregation.waiting.time_limits import untimed_deadline_s
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans, first_overlap_s, next_s
-from fl.runfile._timeouts import Timeouts
+from fl.runfile.timeouts import Timeouts
 from fl.system.text import counted
 
 if TYPE_CHECKING:

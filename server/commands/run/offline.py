@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from fl import console
-from fl.commands._output import print_rows
-from fl.config._run_kinds import kind_of
+from fl.commands.output import print_rows
 from fl.config.names import printable
+from fl.config.run_kinds import kind_of
 from fl.errors import InputError
-from fl.report._kinds import model_labels
 from fl.report.formatting import plural
+from fl.report.kinds import model_labels
 from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.system.files import check_exists

@@ -9,13 +9,13 @@ from typing import Any
 
 from fl import console
 from fl.aggregation.private import check_initial_model
-from fl.config import plugins
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError
 from fl.flower.strategy_factory import _preview_warnings
-from fl.runfile import RunConfig, _tables, options
+from fl.projects import plugins
+from fl.runfile import RunConfig, options, raw_tables
 from fl.tasks import registry
-from fl.tasks.registry._naming import check_deployable
+from fl.tasks.registry.naming import check_deployable
 from server import journals
 from server.commands import _weights
 from server.commands._code import report
@@ -47,7 +47,7 @@ def check(what: Path, *, as_json: bool, overrides: Sequence[str] = (), data: Pat
 
 
 def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
-    loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides))
+    loaded = RunConfig.from_file(path, overrides=raw_tables.settings(overrides))
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     check_initial_model(config)
     _preview_warnings(config, base_dir)

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from pydantic import TypeAdapter
 
 from fl import console
-from fl.commands._output import print_result
-from fl.config import plugins, uploads
+from fl.commands.output import print_result
 from fl.config.names import printable
 from fl.config.overrides import parse_overrides
 from fl.errors import BusyError, ConfigError, FLError, RunError, StorageError, UnreachableError
 from fl.journal.event_log import load_state
 from fl.metrics import last_not_finite, not_finite
+from fl.projects import plugins, uploads
 from fl.report import formatting
 from fl.report.analysis import analysis_tables
 from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary
-from fl.tasks.registry._naming import check_module
+from fl.tasks.registry.naming import check_module
 from server.commands import _weights, progress, query_result
 from server.commands.run import _activity, first_round, run_tables
 from server.scheduler.states import FINISHED

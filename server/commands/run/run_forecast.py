@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, Overrides
-from fl.commands._output import print_result
+from fl.commands.options import AsJson, Overrides
+from fl.commands.output import print_result
 from fl.config.names import printable
 from fl.errors import ConfigError
-from fl.report._cost import describe as describe_cost
+from fl.report.costing import describe as describe_cost
 from fl.report.formatting import energy, seconds, size
 from fl.system.files import check_exists
 from fl.system.text import counted

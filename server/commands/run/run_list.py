@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl import console
-from fl.commands._output import print_result
-from fl.config._run_kinds import CATEGORY_TITLES
+from fl.commands.output import print_result
 from fl.config.names import printable
+from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
 from fl.report import formatting
 from server.commands.run import run_tables

@@ -9,7 +9,7 @@ from fl.config import unknown
 from fl.errors import InputError
 from fl.journal import run_log
 from fl.journal.event_log import Reader
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 from fl.system.logs import log_rotation
 from server import run_logs
 from server.commands.connect import CENTRE

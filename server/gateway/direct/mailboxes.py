@@ -12,7 +12,7 @@ from collections import deque
 
 from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from server.gateway._progress import Progress
 from server.gateway.direct._turns import Turns
 

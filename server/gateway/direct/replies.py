@@ -12,8 +12,8 @@ from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES, reason_in, set_reason
 from fl.link.files import DIGEST
-from fl.system._hashes import algorithm_of
-from fl.system.digests import _content_digest
+from fl.system.files.digests import _content_digest
+from fl.system.files.hashes import algorithm_of
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.files import Files
 from server.settings.gateway import MIB

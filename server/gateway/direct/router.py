@@ -29,9 +29,9 @@ from fl.flower.wire import messages, metadata
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.link.files import DIGEST
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.protocol.tags import Tag, with_tag
-from fl.system._hashes import FILE_DIGEST
+from fl.system.files.hashes import FILE_DIGEST
 from server.gateway.counters import Counters
 from server.gateway.direct import replies
 from server.gateway.direct.mailboxes import Connection, DirectMessage, Mailbox, Run

@@ -15,7 +15,7 @@ import httpx
 from fl.errors import RefusedError
 from fl.flower.wire import access
 from fl.link import link_pb2 as link
-from fl.system._backoff import backoff_s
+from fl.system.backoff import backoff_s
 
 PROTOBUF = "application/protobuf"
 PIECE_BYTES = 512 * 1024

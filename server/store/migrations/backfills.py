@@ -27,9 +27,9 @@ from fl.journal import run_log
 from fl.journal.event_log import EVENTS, load_state
 from fl.journal.state import RunState
 from fl.report.summary import summarise
-from fl.system._file_errors import writing
-from fl.system._partial_files import remove_abandoned
 from fl.system.files import sync_directory
+from fl.system.files.file_errors import writing
+from fl.system.files.partial_files import remove_abandoned
 from server import _submitting, run_logs
 from server.home import Home
 from server.scheduler import model_cards

@@ -1,6 +1,6 @@
 """The tables of the dashboard's forms. They are in the store, to outlast a restart and reach all replicas.
 
-Each row is encrypted under a secret that only the user's browser holds (``fl._web.sealing``).
+Each row is encrypted under a secret that only the user's browser holds (``fl.web.sealing``).
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.orm import Mapped, mapped_column, validates
 
-from fl.config._run_kinds import APP, RunKind, kind_of
+from fl.config.run_kinds import APP, RunKind, kind_of
 from fl.journal import upgrade
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.store._values import storable_text
 from server.store.tables._conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
 from server.store.tables.base import Base

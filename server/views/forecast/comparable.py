@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from fl.errors import FLError
 from fl.runfile import RunConfig
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.store.tables import Run
 from server.views.page import Visible, restrict
 

@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session
 
 from fl.aggregation import cohort
 from fl.errors import ConfigError
-from fl.report import _cost
+from fl.report import costing
 from fl.report.formatting import names
 from fl.report.prices import NO_PRICES, Prices
 from fl.runfile import RunConfig
-from fl.runfile._timeouts import Timeouts
+from fl.runfile.timeouts import Timeouts
 from fl.system.text import counted
 from server.views.forecast import availability, comparable, history, simulation
 from server.views.forecast.availability import Candidate, Floats
@@ -112,7 +112,7 @@ def forecast(
     up_bytes = round(statistics.fmean(trial.up_bytes for trial in trials))
     down_bytes = round(statistics.fmean(trial.down_bytes for trial in trials))
     energy_S, gpu_S, _ = resources_S3.T
-    cost, cost_note = _cost.Usage(
+    cost, cost_note = costing.Usage(
         energy_j=energy_j,
         gpu_s=gpu_s,
         cpu_s=cpu_s,

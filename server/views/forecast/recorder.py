@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from fl.errors import FLError
 from fl.report.prices import NO_PRICES, Prices
 from fl.runfile import RunConfig
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.store import Store
 from server.store.tables import Round, Run, Use
 from server.views.forecast import availability

@@ -22,7 +22,7 @@ from fl.aggregation.encoding import encoding_of
 from fl.aggregation.exchange import TRAINING_WINDOW_WAIT_S
 from fl.config import share_or_count
 from fl.runfile import RunConfig
-from fl.runfile._timeouts import Timeouts
+from fl.runfile.timeouts import Timeouts
 from fl.secagg.parameters import MIN_SITES
 from server.views.forecast.availability import Budgets, Candidate, Floats, Windows
 from server.views.forecast.history import History, is_due

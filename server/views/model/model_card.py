@@ -15,7 +15,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.aggregation.private import describe_guarantee
-from fl.data._formula import expanded
+from fl.data.formula import expanded
 from fl.report import formatting, result
 from fl.system.text import counted
 from server.home import Home

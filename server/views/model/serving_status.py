@@ -14,7 +14,7 @@ from typing import Literal
 from fl.config.names import printable
 from fl.protocol.tags import Tag, has_tag
 from fl.serving.release import DEFAULT_PROJECT
-from fl.system._formatting import join_names
+from fl.system.formatting import join_names
 from fl.system.text import counted
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
 from server.views._advice import advise

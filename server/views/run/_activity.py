@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from server.store.tables import RoundReply, Run
 from server.views import _requests
 from server.views._requests import SiteActivity

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fl.errors import JournalError
 from fl.journal.event_log import EVENTS
-from fl.system._file_errors import reading
+from fl.system.files.file_errors import reading
 from server.views.page import NotFoundError
 
 if TYPE_CHECKING:

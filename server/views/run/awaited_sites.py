@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from fl.causes import Reason
 from fl.journal import expected_sites
-from fl.protocol import _room
+from fl.protocol import pod_room
 from fl.report.final_steps import FinalSteps
 from server.store.tables import RoundReply, Run, Site
 from server.views.site.condition import OFFLINE_AFTER_S
@@ -29,7 +29,9 @@ def absent_sites(session: Session, now_s: float, sites: Collection[str]) -> dict
     is_absent = (Site.state == "revoked") | Site.seen_s.is_(None) | ~is_online(now_s)
     found = session.execute(select(Site.id, Site.state).where(is_absent))
     wanted = set(sites)
-    return {site: _room.REVOKED if state == "revoked" else _room.OFFLINE for site, state in found if site in wanted}
+    return {
+        site: pod_room.REVOKED if state == "revoked" else pod_room.OFFLINE for site, state in found if site in wanted
+    }
 
 
 def usable_sites(session: Session, run: Run) -> Collection[str]:

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from fl.causes import PENDING, stored_cause
 from fl.errors import InputError
-from fl.report.facts._outcomes import unanswered_outcome
+from fl.report.facts.outcomes import unanswered_outcome
 from fl.system.text import counted
 from server.scheduler.states import FINISHED
 from server.store.tables import Metric, Round, RoundReply

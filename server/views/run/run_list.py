@@ -18,7 +18,7 @@ from typing import Any
 from sqlalchemy import Row, Select, case, func, or_, select
 from sqlalchemy.orm import Session
 
-from fl.config._run_kinds import CATEGORY_TITLES
+from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
 from fl.metrics import _declared_directions, base_name, direction_of
 from fl.report.formatting import names

@@ -11,11 +11,11 @@ from typing import Any, cast
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from fl.config._run_kinds import APP, RunKind, kind_of
+from fl.config.run_kinds import APP, RunKind, kind_of
 from fl.metrics import main_metric
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.summary import RunSummary
-from fl.system import state_directory
+from fl.system.files import state_directory
 from server.scheduler.states import State, allowed_actions
 from server.store.tables import Metric, Model, Round, Run
 from server.views._rows import from_row

@@ -14,10 +14,10 @@ from sqlalchemy.orm import Session
 
 from fl.causes import PENDING, Cause, Reason, stored_cause
 from fl.config import load
-from fl.config._run_kinds import is_masked
-from fl.journal import _live, _reconnecting, app_sites
-from fl.protocol import _room
-from fl.protocol._activity import State
+from fl.config.run_kinds import is_masked
+from fl.journal import app_sites, live, reconnecting
+from fl.protocol import pod_room
+from fl.protocol.activity import State
 from fl.report.waiting import Deadline
 from fl.system.text import counted
 from server._activity import SiteRequest
@@ -36,7 +36,7 @@ from server.views.site.condition import clock, report_of
 from server.views.site.fleet import gateway_down_since
 
 if TYPE_CHECKING:
-    from fl.runfile._timeouts import Timeouts
+    from fl.runfile.timeouts import Timeouts
 
 ACTIVE_OR_SUSPENDED = Run.state.in_(sorted(ACTIVE)) | ((Run.state == "queued") & (Run.wait != ""))
 """Selects the runs that may be waiting for sites."""
@@ -180,13 +180,15 @@ def _for_requests(session: Session, now_s: float, run: Run, requests: Mapping[st
     absent = absent_sites(session, now_s, sites)
     if len(absent) < len(sites):
         return wait
-    return dataclasses.replace(wait, words=f"{words}; {_room.describe(absent)}", is_held_up=True)
+    return dataclasses.replace(wait, words=f"{words}; {pod_room.describe(absent)}", is_held_up=True)
 
 
 def _naming(wait: Waits, absent: Mapping[str, Reason]) -> Waits:
     if not absent:
         return wait
-    return dataclasses.replace(wait, words=f"{wait.words}; {_room.describe(absent)}", sites=_with_sites(wait, absent))
+    return dataclasses.replace(
+        wait, words=f"{wait.words}; {pod_room.describe(absent)}", sites=_with_sites(wait, absent)
+    )
 
 
 def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -206,7 +208,7 @@ def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
 
 def _timeouts(run: Run) -> Timeouts:
     from fl.runfile import RoundConfig  # imported late: clients do not need the engine
-    from fl.runfile._timeouts import Timeouts
+    from fl.runfile.timeouts import Timeouts
 
     return Timeouts.of(load(RoundConfig, run.run_file.get("round", {}), table="round"))
 
@@ -218,8 +220,8 @@ def _busy_sites(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> li
 def _busy_words(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> str:
     """Say which of the awaited sites are busy. The other run is not named, because all users get the same text."""
     busy = _busy_sites(requests, sites)
-    if reasons := {site: _room.reason_for(requests[site].waits_for) for site in busy if requests[site].waits_for}:
-        return f" ({_room.describe(reasons)})"
+    if reasons := {site: pod_room.reason_for(requests[site].waits_for) for site in busy if requests[site].waits_for}:
+        return f" ({pod_room.describe(reasons)})"
     if not busy:
         return ""
     if len(busy) == len(sites):
@@ -251,7 +253,7 @@ def _for_space(session: Session, now_s: float, run: Run) -> Waits | None:
     is_due = run.state in ("starting", "running", "interrupted") or (run.state == "queued" and run.start_s <= now_s)
     if not is_due or (journal := _journal(session, run)) is None:
         return None
-    since_s = None if run.state == "queued" else _live.full_since_s(journal)
+    since_s = None if run.state == "queued" else live.full_since_s(journal)
     until_s = since_s and since_s + _space.wait_s(run)
     if since_s is None:
         if not _space.is_full(journal.parents[1]):
@@ -266,7 +268,7 @@ def _for_space(session: Session, now_s: float, run: Run) -> Waits | None:
 def _for_reconnection(session: Session, now_s: float, run: Run) -> Waits | None:
     """Return the wait of a run whose start the scheduler holds after a restart."""
     journal = _journal(session, run) if run.state in ("queued", "interrupted") else None
-    hold = _reconnecting.load(journal) if journal else None
+    hold = reconnecting.load(journal) if journal else None
     if hold is None or hold.until_s <= now_s:
         return None
     words = f"waits for {format_site_names(hold.sites)} to reconnect{_until(hold.until_s, now_s)}"
@@ -387,7 +389,8 @@ def _app_waits(session: Session, now_s: float, run: Run) -> Waits | None:
 
 
 def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
-    # The engine journals each change of a wait for approval as attempt 0 of round 0; see fl.aggregation.approvals.
+    # The engine journals each change of a wait for approval as attempt 0 of round 0; see
+    # fl.aggregation.waiting.approvals.
     changes = session.scalars(
         select(RoundReply)
         .where(RoundReply.run == run.number, RoundReply.round == 0, RoundReply.attempt == 0)
@@ -464,12 +467,12 @@ def _open_stage(session: Session, run: Run, newest: Round, sites: tuple[str, ...
     """Return the name of a secure round's open stage, its replies, and those of ``sites`` that it waits for."""
     if run.is_app:
         return "secure aggregation", 0, sites
-    stages = list(_live.STAGE_NAMES)
+    stages = list(live.STAGE_NAMES)
     stage = stages[min(stages.index(newest.stage) + 1, len(stages) - 1) if newest.stage in stages else 0]
-    saved = _live.load_stage(journal) if (journal := _journal(session, run)) else None
+    saved = live.load_stage(journal) if (journal := _journal(session, run)) else None
     if saved and saved.waiting and (saved.round, saved.attempt, saved.stage) == (newest.number, newest.attempts, stage):
-        return _live.STAGE_NAMES[stage], saved.answered, tuple(saved.waiting)
-    return _live.STAGE_NAMES[stage], 0, sites
+        return live.STAGE_NAMES[stage], saved.answered, tuple(saved.waiting)
+    return live.STAGE_NAMES[stage], 0, sites
 
 
 def _for_closed_sites(session: Session, now_s: float, run: Run, newest: Round | None) -> Waits | None:

@@ -14,7 +14,7 @@ from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
 from fl.protocol import handshake
 from fl.protocol.tags import Tag, has_tag
-from fl.system._hangs import SHOWN_FOR_S
+from fl.system.processes.hangs import SHOWN_FOR_S
 from server._activity import REFRESH_S
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from fl.config.names import LABEL
 from fl.link.report import Refused, SiteReport
 from fl.protocol.handshake import REVISION
-from fl.system import disk
+from fl.system.files import disk
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
 from server.store._values import in_code_point_order, storable_text

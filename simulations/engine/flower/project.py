@@ -17,7 +17,7 @@ from flwr.serverapp import ServerApp
 
 from fl.config import unknown
 from fl.errors import ConfigError, InputError
-from fl.flower.apps._exits import handling_exit
+from fl.flower.apps.exits import handling_exit
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
 from simulations.engine._imports import local_modules

@@ -22,16 +22,17 @@ from flwr.serverapp import Grid, ServerApp
 
 from fl.config import read_toml
 from fl.errors import BusyError, ConfigError, RunError, StorageError
-from fl.flower import _app_settings
-from fl.flower.apps._exits import handling_exit
-from fl.flower.apps._waiting import on_too_few_nodes
+from fl.flower import app_settings
+from fl.flower.apps.exits import handling_exit
 from fl.flower.apps.seed import seeded
+from fl.flower.apps.waiting import on_too_few_nodes
 from fl.flower.wire import legacy
 from fl.flower.wire.messages import identity
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
 from fl.protocol.site_names import NumberedSiteNames
 from fl.seeding import derive
-from fl.system import _nvml_check, random_state
+from fl.system.gpu import nvml_check
+from fl.system.machine import random_state
 from simulations.engine import cuda
 from simulations.engine.flower import keys, project, site_log
 from simulations.engine.flower.client import Client
@@ -54,7 +55,7 @@ class TooFewClientsError(ConfigError):
     """A strategy waits for more clients than the simulation has."""
 
 
-@_nvml_check.enabled()
+@nvml_check.enabled()
 def run_app(
     app: Path | tuple[ServerApp, ClientApp],
     *,
@@ -119,7 +120,7 @@ def run_app(
 
 def _asks_for_work_directory(directory: Path) -> bool:
     try:
-        return _app_settings.work_directory(read_toml(directory / "pyproject.toml"))
+        return app_settings.work_directory(read_toml(directory / "pyproject.toml"))
     except ValueError:  # the submission reports it
         return False
 

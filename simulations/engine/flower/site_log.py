@@ -6,7 +6,7 @@ import logging
 import os
 from pathlib import Path
 
-from fl.system._file_errors import writing
+from fl.system.files.file_errors import writing
 from simulations.engine.flower.client import Failure
 
 NAME = "sites.log"

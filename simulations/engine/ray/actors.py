@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import ConfigError, FLError, ProcessError, TaskError, UnreachableError
-from fl.system.extras import import_torch
-from fl.system.portable import CPU_LIMIT_VARIABLE
+from fl.system.installation.extras import import_torch
+from fl.system.machine.portable import CPU_LIMIT_VARIABLE
 from fl.system.text import counted
 from simulations.engine.ray.connection import RayOptions, last_line
 from simulations.engine.ray.environment import Environment, processor_type

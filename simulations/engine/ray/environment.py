@@ -21,12 +21,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import fl
-from fl.config import plugins
-from fl.config._project import imports, manifest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
+from fl.projects import imports, manifest, plugins
 from fl.runfile import RunConfig
-from fl.tasks.registry._naming import MEMORY
+from fl.tasks.registry.naming import MEMORY
 
 PACKAGES = ("torch", "numpy")
 """The packages that determine the bits of a result, besides fedfleet."""

@@ -11,10 +11,10 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from fl.arrays import Arrays, Layout
 from fl.errors import TaskError
-from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Task
 from fl.tasks.trainer import parameters as values
-from fl.tasks.trainer._outputs import Outputs
+from fl.tasks.trainer.output_capture import Outputs
+from fl.tasks.user_code.snapshots.walk import Snapshot
 from fl.tasks.weights.frozen import FrozenBase, base_of
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.network import Network

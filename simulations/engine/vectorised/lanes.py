@@ -25,8 +25,8 @@ from fl.arrays import I64
 from fl.data import data_warnings
 from fl.tasks.base import Site, Task
 from fl.tasks.data import batches, fingerprints
-from fl.tasks.data._loading import dtypes, loaders, training_set
-from fl.tasks.interface import _site_hooks
+from fl.tasks.data.loading import dtypes, loaders, training_set
+from fl.tasks.interface import site_hooks
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.worker import site_state
@@ -122,7 +122,7 @@ class ExampleCache:
         recorder = fingerprints.record() if site.data_dir is not None else contextlib.nullcontext()
         with data_warnings.collect() as warnings:
             try:
-                with recorder as recording, _site_hooks.entered(site):
+                with recorder as recording, site_hooks.entered(site):
                     dataset, used_generators = loaders.read_seeded(self._task, site, "training")
             finally:
                 if any_round.is_used:
@@ -150,7 +150,7 @@ class ExampleCache:
         """Whether a reader's random numbers matter. They do not if it sets its own seed first, or caches its result."""
 
         def read() -> Any:  # ``loaders.read`` would hide the states in which the reader leaves the generators
-            with _site_hooks.entered(site):
+            with site_hooks.entered(site):
                 return loaders.as_dataset(self._task, self._task.train_data(site), "training")
 
         _, drawn = call_seeded(read, 0)

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fl.tasks._user_code import code
 from fl.tasks.base import Task
-from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, copied
+from fl.tasks.trainer.custom_metrics import CustomMetrics, Examples, copied
 from fl.tasks.trainer.measurements import _are_labels
+from fl.tasks.user_code import code
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW_CLASSES, has_default
 

@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
 from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, overrides
-from fl.tasks.interface import _opt_in
-from fl.tasks.interface._trainer import Feature
+from fl.tasks.interface import opt_in
+from fl.tasks.interface.trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer._own_loss import is_hugging_face
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.trainer.own_loss import is_hugging_face
+from fl.tasks.trainer.selection import trainer_of
 from simulations.engine.vectorised import fused_convolution, images, layers
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.fused_convolution import FirstConvolution
@@ -198,7 +198,7 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
         return None, obstacle.cause
     if assigns_roles(task):
         return None, "the task chooses which parameters are sent"
-    if _opt_in.uses(task, "site_weight"):
+    if opt_in.uses(task, "site_weight"):
         return None, "the task states its sites' weights"
     precision = precision_of(training)
     model = _new_model(task)

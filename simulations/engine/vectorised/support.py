@@ -14,9 +14,9 @@ from torch.nn.modules import module as torch_modules
 from torch.nn.utils import parametrize
 
 from fl.errors import TaskError
-from fl.tasks._user_code import seeds
 from fl.tasks.base import Task
-from fl.tasks.trainer._unsent import MODEL_SEED
+from fl.tasks.trainer.unsent_tensors import MODEL_SEED
+from fl.tasks.user_code import seeds
 
 TENSOR_HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook", "register_multi_grad_hook"})
 """Names in user code that may add a hook to a tensor at any step."""

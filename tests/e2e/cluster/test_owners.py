@@ -13,7 +13,7 @@ import pytest
 
 from edge.runner.pods.spec import MANAGED_BY
 from fl.report.analysis import AnalysisResult
-from fl.system import ports
+from fl.system.network import ports
 from helm.tools import program
 from server.client import Client
 from tests.support import browser

@@ -16,8 +16,8 @@ from packaging.utils import canonicalize_name
 from safetensors.torch import load_file
 
 from edge.runner.pods.spec import MANAGED_BY
-from fl.commands._wheels.image import Image
-from fl.system import processes
+from fl.commands.wheels.image import Image
+from fl.system.processes import supervision
 from tests.support import pages
 from tests.support.cluster import network_policies
 from tests.support.cluster.kube import OUTER, STATE, Kube
@@ -47,7 +47,7 @@ class Researcher:
         self.environment = {**os.environ, "NO_COLOR": "1", "PYTHONPATH": str(self.libraries)}
 
     def start(self, program, *words, **options):
-        path = sys.executable if program == "python" else processes.program(program)
+        path = sys.executable if program == "python" else supervision.program(program)
         return subprocess.Popen([path, *words], cwd=self.directory, env=self.environment, text=True, **options)
 
     def run(self, *words):

@@ -6,7 +6,7 @@ import subprocess
 import httpx
 import pytest
 
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from tests.support.cluster.centre import BACKUP_VOLUME, HOME, NAMESPACE
 from tests.support.cluster.sites import SITES
 from tests.support.recovery import MAKE_RENEWALS_DUE

@@ -16,7 +16,7 @@ import pytest
 import yaml
 
 from fl import predict
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from tests.support import pages
 from tests.support.artifacts import tabular_artifact
 from tests.support.cluster import egress, pod_metrics

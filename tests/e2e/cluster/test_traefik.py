@@ -14,7 +14,7 @@ import numpy as np
 import onnx
 import pytest
 
-from fl.system.processes import program
+from fl.system.processes.supervision import program
 from helm import tools
 from tests.support.cluster import traefik
 from tests.support.cluster.centre import HOME, NAMESPACE

@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from fl.system import confinement
+from fl.system.confinement import centre_confinement
 from tests.support.cluster.kube import ROOT
 from tests.support.landlock_rights import expected_outcomes
 
@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.extended("kernel"), pytest.mark.t
 
 PYTHON = shlex.quote(sys.executable)
 ORDINARY_TESTS = {
-    "tests/fl/system/test_confinement.py": (
+    "tests/fl/system/confinement/test_confinement.py": (
         "test_a_confined_process_reaches_only_its_granted_paths_and_its_scratch_directory"
     ),
-    "tests/fl/system/test_older_landlock.py": "test_a_process_still_truncates_its_own_files_and_signals_itself",
+    "tests/fl/system/confinement/test_older_landlock.py": "test_a_process_still_truncates_its_own_files_and_signals_itself",
     "tests/fl/flower/apps/test_confined_programs.py": (
         "test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data[native]"
     ),
@@ -47,11 +47,11 @@ def test_this_python_finds_its_shared_libraries_in_the_virtual_machine(tmp_path)
 def test_no_call_reaches_a_right_that_the_oldest_accepted_abi_lacks(tmp_path):
     run_in_vm(
         tmp_path,
-        f'{PYTHON} -c "from fl.system import confinement; print(confinement.landlock_abi())" >"$WORK/abi"',
+        f'{PYTHON} -c "from fl.system.confinement import centre_confinement as confinement; print(confinement.landlock_abi())" >"$WORK/abi"',
         f'setsid --wait {PYTHON} -m tests.support.landlock_rights vm >"$WORK/outcomes.json"',
     )
     abi = int((tmp_path / "abi").read_text())
-    assert abi == confinement.MIN_LANDLOCK_ABI
+    assert abi == centre_confinement.MIN_LANDLOCK_ABI
     assert json.loads((tmp_path / "outcomes.json").read_text()) == expected_outcomes(abi, is_vm=True)
 
 
@@ -67,6 +67,8 @@ def test_an_uploaded_app_and_an_evaluation_at_the_centre_run_confined(tmp_path):
 def test_a_sites_custom_code_is_confined(tmp_path):
     chosen = "'this and kernel and (forbidden or files_work or grants)'"  # the machine has no compiler
     options = '-q --timeout=0 --basetemp=/tmp/tests -o cache_dir=/tmp/cache --junitxml="$WORK/report.xml"'
-    run_in_vm(tmp_path, f"{PYTHON} -m pytest {options} tests/fl/system/test_task_confinement.py -k {chosen}")
+    run_in_vm(
+        tmp_path, f"{PYTHON} -m pytest {options} tests/fl/system/confinement/test_task_confinement.py -k {chosen}"
+    )
     cases = ElementTree.parse(tmp_path / "report.xml").iter("testcase")
     assert [[problem.tag for problem in case] for case in cases] == [[]] * 4

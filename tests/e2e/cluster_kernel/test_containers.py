@@ -40,7 +40,7 @@ else:
 SUBMIT_UPLOADS = """
 import json, subprocess
 from pathlib import Path
-from fl.system import confinement
+from fl.system.confinement import centre_confinement as confinement
 from server.commands.local_actions import open_actions
 from server.scheduler import uploaded_tasks
 from server.store.audit import Actor

@@ -4,7 +4,7 @@ import pytest
 
 from edge.approvals._code import visible
 from edge.approvals._review import execution
-from fl.config._project import script
+from fl.projects import script
 from tests.support.cohort_site import GLM, TRAINING, CohortSite
 from tests.support.console_seeds import SCRIPT, script_request
 

@@ -19,10 +19,10 @@ from edge.approvals import _review, store
 from edge.approvals._review import page, terminal, wording
 from edge.approvals._review.model import QUOTATION
 from edge.commands import study_commands
-from fl.config._task_specs import ANALYSIS_KINDS, TASKS
+from fl.config.task_specs import ANALYSIS_KINDS, TASKS
 from fl.errors import ConfigError, NotNowError
-from fl.policy._selections import SELECTING
 from fl.policy.loader import Policy
+from fl.policy.row_selections import SELECTING
 from fl.protocol.operations import Ping
 from server.flower.runs import PYPROJECT
 from tests.support.approvals import a_home, a_request, an_app_request, ask, task_bundle

@@ -9,7 +9,7 @@ import pytest
 from edge.admission import admit
 from edge.approvals import _coverage, _people, decisions, states, store
 from edge.approvals._summary import study_summary
-from fl.data import _row_rule
+from fl.data import row_rule
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.flower.node import site_of
 from fl.policy.loader import Policy
@@ -37,7 +37,7 @@ def home(tmp_path):
 def admitted_rule(home, task):
     request = a_request(CheckData().request(round=0, attempt=1, seed=1), task)
     config = admit(home, home.site(), Policy.from_file(home.policy), request).node_config({})
-    return _row_rule.of_access(site_of(types.SimpleNamespace(node_config=config, node_id=1)).access)
+    return row_rule.of_access(site_of(types.SimpleNamespace(node_config=config, node_id=1)).access)
 
 
 def submit(home, task):

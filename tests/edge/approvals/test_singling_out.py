@@ -21,8 +21,8 @@ from safetensors.numpy import load_file
 from edge.admission import admit
 from fl import cli
 from fl.errors import ConfigError, FLError, NotNowError
-from fl.policy._selections import HOLDOUT, SELECTING
 from fl.policy.loader import Policy
+from fl.policy.row_selections import HOLDOUT, SELECTING
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from tests.support.approvals import a_home, a_request

@@ -7,8 +7,8 @@ import pytest
 from edge.approvals import _review, store
 from edge.approvals._review import page
 from fl.config import to_dict
-from fl.config._project import manifest
 from fl.policy.loader import Policy
+from fl.projects import manifest
 from fl.tasks.interface.personalisation import PersonalisationConfig
 from fl.tasks.interface.training import TrainingConfig
 from tests.support.approvals import a_request, ask, task_bundle

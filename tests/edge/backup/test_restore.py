@@ -21,9 +21,8 @@ from edge.egress.log import read_head
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.secagg import ledger as secagg
 from fl.secagg.storage import load_ledger, save_ledger
-from fl.system import archives
-from fl.system.files import Lock, write_atomic
-from fl.worker._update_slot import UPDATE
+from fl.system.files import Lock, archives, write_atomic
+from fl.worker.update_slot import UPDATE
 from tests.support.egress import charge, entries, findings, send, send_private
 from tests.support.site_backups import files_of, put, waits
 

@@ -18,7 +18,7 @@ from fl import cli
 from fl.errors import ConfigError
 from fl.link.identity import spki
 from fl.privacy.ledger import FILE, Charge, Ledger
-from fl.system import ports
+from fl.system.network import ports
 from server.registry.join_tokens import invite, reinvite
 from tests.edge.cluster.test_identity_in_a_secret import Kept
 from tests.support import members

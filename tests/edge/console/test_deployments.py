@@ -14,7 +14,7 @@ from edge._notify import events, wording
 from edge._notify.notifier import Notifier
 from edge.approvals import store
 from edge.home import _ConsoleSettings
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 from tests.support import console_seeds as seeds
 from tests.support.browser import Watched, launched
 from tests.support.owner_console import running

@@ -18,7 +18,7 @@ from edge._console import users
 from edge._console.worker import Workers
 from fl.errors import FLError, ProcessError
 from fl.link import certificates
-from fl.system import _cgroup
+from fl.system.machine import cgroup
 from tests.support.approvals import a_home
 from tests.support.owner_console import client, running, sign_in
 from tests.support.waiting import wait_until
@@ -88,11 +88,11 @@ def test_a_workers_output_and_errors_show_no_record(capfd):
 
 
 def test_a_worker_gives_way_before_a_task_would_be_killed_for_memory(tmp_path, monkeypatch):
-    limit = _cgroup.MemoryLimit(tmp_path, 1024 << 20)
+    limit = cgroup.MemoryLimit(tmp_path, 1024 << 20)
     (tmp_path / "memory.stat").write_text(f"anon {920 << 20}\n")
     (tmp_path / "memory.swap.max").write_text("0")
     assert limit.free_bytes() > limit.margin_bytes
-    monkeypatch.setattr(_cgroup, "memory_limit", lambda: limit)
+    monkeypatch.setattr(cgroup, "memory_limit", lambda: limit)
     with pytest.raises(ProcessError, match="too little free memory"):
         asyncio.run(Workers().call(signal.pause))
 

@@ -18,7 +18,7 @@ from edge.egress.acceptance import accept
 from edge.egress.reader import Reader
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.protocol.release import Release
-from fl.system.hash_chain import FULL, encode_line
+from fl.system.files.hash_chain import FULL, encode_line
 from tests.support.egress import APP, entries, findings, make_home, refuse, request, send
 
 pytestmark = pytest.mark.guarantee

@@ -22,10 +22,10 @@ from edge.fleet._downloads import client
 from edge.fleet._images.recipe import Recipe
 from fl import console
 from fl.cli import run
-from fl.config import _charts
+from fl.config import charts
 from fl.errors import BusyError, ConfigError, FLError, InputError, ProcessError, StorageError, UnreachableError
-from fl.system import _proxies, ports
 from fl.system.files import Lock
+from fl.system.network import ports, proxies
 from tests.support.charts import tools
 from tests.support.cluster import registry
 from tests.support.errors import raises_error
@@ -390,7 +390,7 @@ def test_a_plain_web_server_can_serve_the_listed_addresses(project, capsys):
 @pytest.mark.extended
 def test_downloads_pass_a_proxy_with_a_login_and_tls_inspection(project, tls, monkeypatch):
     with Mirror(tls=tls) as secure, Squid({"127.0.0.1": "127.0.0.1"}, login="me:secret", inspect=True) as proxy:
-        monkeypatch.setattr(_proxies, "is_loopback", lambda host: False)  # the mirror stands for a remote one
+        monkeypatch.setattr(proxies, "is_loopback", lambda host: False)  # the mirror stands for a remote one
         monkeypatch.setenv("HTTPS_PROXY", f"http://me:not-the-secret@{proxy.address}")
         with raises_error(UnreachableError) as caught:
             project.build(mirror=secure.url, ca=proxy.directory / "ca.pem")
@@ -410,7 +410,7 @@ def test_downloads_pass_a_proxy_with_a_login_and_tls_inspection(project, tls, mo
 def test_no_proxy_is_honoured_and_a_plain_http_mirror_needs_the_lock_file(project, mirror, monkeypatch):
     remote = mirror.url.replace("127.0.0.1", "mirror.test")
     with Squid({"mirror.test": "127.0.0.1"}) as proxy:
-        monkeypatch.setattr(_proxies, "is_loopback", lambda host: False)
+        monkeypatch.setattr(proxies, "is_loopback", lambda host: False)
         monkeypatch.setenv("http_proxy", proxy.url)
         with pytest.raises(InputError, match="not HTTPS"):
             project.build(mirror=remote)
@@ -429,8 +429,8 @@ def test_the_packaged_chart_is_the_one_that_helm_packages(tmp_path):
     def helm(*arguments):
         return subprocess.run([tools.program(), *arguments], check=True, capture_output=True, text=True).stdout
 
-    ours = _charts.package("fl-site", tmp_path)
-    helm("package", _charts.directory("fl-site"), "--destination", tmp_path / "helm")
+    ours = charts.package("fl-site", tmp_path)
+    helm("package", charts.directory("fl-site"), "--destination", tmp_path / "helm")
     theirs = tmp_path / "helm" / ours.name
     assert helm("show", "all", ours) == helm("show", "all", theirs)
     with tarfile.open(ours) as first, tarfile.open(theirs) as second:

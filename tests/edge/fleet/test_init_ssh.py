@@ -16,7 +16,8 @@ from edge.fleet.rollout.audit_reporter import AuditReporter
 from edge.fleet.rollout.state import begin
 from fl import __version__
 from fl.config.yaml import read_yaml
-from fl.system import ports, processes
+from fl.system.network import ports
+from fl.system.processes import supervision
 from tests.support.fleet import hosts, made, mirror
 from tests.support.sessions import Beside
 
@@ -47,7 +48,7 @@ def home(net, tmp_path, monkeypatch):
 
 
 def fl(*words, status=0, typed=""):
-    done = subprocess.run([processes.program("fl"), *words], input=typed, capture_output=True, text=True)
+    done = subprocess.run([supervision.program("fl"), *words], input=typed, capture_output=True, text=True)
     assert done.returncode == status, done.stdout + done.stderr
     return done
 
@@ -144,7 +145,7 @@ def test_a_key_with_a_passphrase_is_left_to_the_agent(net):
     (host,) = net.add(1)
     remember(host)
     hosts.run("ssh-keygen", "-p", "-P", "", "-N", "a passphrase", "-f", ".ssh/id_ed25519")
-    script = f"ssh-add {net.key} && {processes.program('fl')} init fleet {CENTRE} --host fleet@{host.address}"
+    script = f"ssh-add {net.key} && {supervision.program('fl')} init fleet {CENTRE} --host fleet@{host.address}"
     done = hosts.run("ssh-agent", "sh", "-c", script, check=False)
     assert done.returncode == 0, done.stderr
     assert fleet().sites[0].ssh.key_file is None
@@ -185,7 +186,7 @@ def test_the_remembered_centre_gives_its_address_and_tokens_and_records_the_roll
     (host,) = net.add(1)
     remember(host)
     monkeypatch.setenv("FEDFLEET_LOGIN_FILE", str(tmp_path / "login.json"))
-    monkeypatch.setenv("PATH", str(Path(processes.program("fl")).parent), prepend=os.pathsep)
+    monkeypatch.setenv("PATH", str(Path(supervision.program("fl")).parent), prepend=os.pathsep)
     gateway, control = (f"127.0.0.1:{ports.free_port()}" for _ in range(2))
     fl("server", "init", "--address=fl.example.org:8443", f"--listen={gateway}", "--roster-key-here", "--home=centre")
     with Path("centre/server.toml").open("a") as file:

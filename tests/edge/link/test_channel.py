@@ -22,7 +22,7 @@ from fl.link import certificates, link_pb2, report
 from fl.link.identity import BACKDATED_S
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Roster, sign_roster
-from fl.system import ports
+from fl.system.network import ports
 from tests.support import centre as real
 from tests.support.link.direct_centre import arrived
 from tests.support.link.fleet_centre import FleetCentre

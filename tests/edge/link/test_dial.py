@@ -17,7 +17,7 @@ from edge.home import Home
 from edge.link.renewal import Renewal
 from fl import cli
 from fl.errors import ConfigError, UnreachableError
-from fl.system import ports
+from fl.system.network import ports
 from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
 from tests.support import members

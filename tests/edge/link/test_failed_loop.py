@@ -3,12 +3,12 @@
 import asyncio
 
 from edge.link import process
-from fl.system import _liveness
+from fl.system.processes import liveness
 
 
 def test_the_heartbeat_ends_when_a_loop_fails_but_not_when_one_finishes(monkeypatch, caplog):
-    monkeypatch.setenv(_liveness.SOCKET_ENV_VAR, "no supervisor")
-    monkeypatch.setattr(_liveness, "_loops", {})
+    monkeypatch.setenv(liveness.SOCKET_ENV_VAR, "no supervisor")
+    monkeypatch.setattr(liveness, "_loops", {})
 
     async def renew(may_fail):
         await may_fail.wait()

@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.link.direct_centre import answer, id_of
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.fleet_centre import object_id

@@ -11,7 +11,7 @@ from flwr.proto.message_pb2 import Message
 from edge.spool.inbox import Inbox
 from edge.status.usage import Usage
 from fl.causes import Cause
-from fl.flower.grid import FAILURES
+from fl.flower.grid.grid_sites import FAILURES
 from fl.link import report
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import object_id

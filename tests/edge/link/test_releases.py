@@ -21,7 +21,7 @@ from fl.policy import loader
 from fl.policy.signatures import PINNED
 from fl.serving import signing
 from fl.serving.release import Assignment
-from fl.system import ports
+from fl.system.network import ports
 from server.gateway import releases as gateway_releases
 from server.registry import releases as registry
 from tests.support import control_planes, releases

@@ -15,7 +15,7 @@ from fl import cli
 from fl.errors import RefusedError
 from fl.link import report
 from fl.protocol.handshake import REVISION
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.link.world import SuperNode, make_home, read, until, world
 
 

@@ -12,8 +12,8 @@ import pytest
 from edge.connection import _striping
 from edge.connection._striping import STRIPES, Striping
 from edge.connection.channel import LostError
-from fl.link import _stripes
 from fl.link import link_pb2 as link
+from fl.link import stripes
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.world import until, world
 
@@ -141,7 +141,7 @@ def test_one_connection_is_used_with_a_budget(tmp_path, transfer):
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("stripe", "stripes"), [(1, 0), (2, 2), (0, _stripes.MAX_STRIPES + 1)])
+@pytest.mark.parametrize(("stripe", "stripes"), [(1, 0), (2, 2), (0, stripes.MAX_STRIPES + 1)])
 def test_an_invalid_stripe_is_refused(tmp_path, stripe, stripes):
     async def scenario():
         async with distant(tmp_path) as (it, _), it.status.centre.channel.calling() as stub:

@@ -329,4 +329,4 @@ print(*sys.modules)
 """
     modules = set(subprocess.check_output([sys.executable, "-c", code, a_home(tmp_path).path], text=True).split())
     assert "edge.admission" in modules
-    assert not modules & {"edge._console", "edge._notify", "edge.approvals._review", "fl._notify", "fl._web", "smtplib"}
+    assert not modules & {"edge._console", "edge._notify", "edge.approvals._review", "fl.notify", "fl.web", "smtplib"}

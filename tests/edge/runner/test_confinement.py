@@ -16,9 +16,9 @@ from edge.home import Home
 from edge.runner.warm.place import Place
 from edge.spool import studies
 from fl import cli
-from fl.config._project import manifest
 from fl.flower import records, signing
 from fl.flower.wire import bundles
+from fl.projects import manifest
 from fl.protocol.approval import PENDING
 from fl.protocol.operations import Initialise
 from fl.protocol.study import Study
@@ -284,7 +284,7 @@ def test_only_an_approval_or_the_key_grants_the_network(site, decoys, tmp_path, 
 
 WITHOUT = """\
 import runpy
-from fl.system import confinement, task_confinement
+from fl.system.confinement import centre_confinement as confinement, task_confinement
 {}
 runpy.run_module("edge.runner", run_name="__main__")
 """
@@ -389,7 +389,7 @@ def test_shared_memory_counts_towards_the_limit(site, tmp_path):
 def test_a_directory_that_cannot_be_read_exceeds_any_limit(tmp_path):
     (tmp_path / "closed").mkdir(mode=0)
     program = f"""from edge.runner.warm.disk_watch import used_bytes
-from fl.system._confined import kernel
+from fl.system.confinement import kernel
 kernel.drop_capabilities()
 print(used_bytes([{str(tmp_path)!r}], 10**9) > 10**9)"""
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"

@@ -16,7 +16,7 @@ from edge.runner._conformance import app, gpu_scheduling
 from edge.runner.pods import _network_probe
 from edge.runner.pods.config import PodConfig
 from fl import cli
-from fl.system import ports
+from fl.system.network import ports
 from tests.support import standin_gpu
 from tests.support.local_pods import LocalPods
 from tests.support.probe_apps import app_of

@@ -19,7 +19,7 @@ from fl.flower import records
 from fl.flower.wire import bundles
 from fl.policy import loss
 from fl.protocol.operations import Train
-from fl.system import ports
+from fl.system.network import ports
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.policy_site import privacy

@@ -25,7 +25,7 @@ from fl.errors import NotNowError, RefusedError, StorageError
 from fl.flower.wire import messages
 from fl.link import task_file
 from fl.privacy.ledger import Charge, Ledger, ledger_path
-from fl.system import ports
+from fl.system.network import ports
 from tests.edge.runner.test_pods import IMAGE, OWNER, write_message
 from tests.support.local_pods import read_only_mounts
 from tests.support.probe_apps import app_of

@@ -475,7 +475,7 @@ def test_the_agent_keeps_the_state_that_it_wrote_until_its_run_is_released(endpo
 COUNTER = """
 @app.train()
 def train(message, context):
-    from fl.flower import files
+    from fl.flower.grid import files
     from fl.worker.state_store import run_key
     store, key = files.state_store(), run_key("a") + "/result-count"
     store.write(key, [store.read(key) or b"", b"x" * 1_000_000])
@@ -489,7 +489,7 @@ def train(message, context):
     home = pathlib.Path("DIRECTORY")
     ledger = home / "ledger.json"
     ledger.write_text(ledger.read_text() + " and " + (home / "identity.key").read_text())
-    from fl.flower import files
+    from fl.flower.grid import files
     files._store.reply.write_bytes(files._store.model.read_bytes() + b", trained")
     return reply(message, done=True)
 """

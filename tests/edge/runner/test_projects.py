@@ -11,11 +11,11 @@ from edge.home import Home
 from edge.runner import _stored_code, clientapp
 from edge.runner.warm._working_copies import MAX_COPIES, WorkingCopies
 from fl import cli
-from fl.config._project import manifest
 from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
 from fl.flower.wire import bundles
 from fl.flower.wire.messages import reason_of
+from fl.projects import manifest
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Initialise, Ping, Train
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet

@@ -14,7 +14,7 @@ from fl.config import load
 from fl.errors import ConfigError
 from fl.flower.wire import messages
 from fl.protocol.requirements import REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report, Unmet
-from fl.system import ports
+from fl.system.network import ports
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.egress import entries

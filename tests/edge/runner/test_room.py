@@ -13,9 +13,9 @@ from edge.runner.task_state import TaskState
 from edge.status import _pending_pod
 from fl.causes import Reason
 from fl.errors import BusyError
-from fl.protocol import _room
-from fl.worker._update_slot import PREFIX, UPDATE, Offer
+from fl.protocol import pod_room
 from fl.worker.state_store import DirectoryStore
+from fl.worker.update_slot import PREFIX, UPDATE, Offer
 from tests.edge.runner.test_gpu_pods import GPU, SECURE_ROUND, kinds
 from tests.edge.runner.test_sizing import IMAGE, cluster, make_site, training  # noqa: F401
 from tests.support.waiting import wait_until
@@ -107,11 +107,11 @@ def reach_start_limit(site, step=MASK):
 def test_a_postponed_task_keeps_its_place_and_its_pod_serves_the_next_attempt(site, cluster, awaited):
     colleague = Colleague(cluster, awaited)
     outcome = reach_start_limit(site)
-    assert Reason(outcome.failure, outcome.cause) == _room.reason_for(awaited)
+    assert Reason(outcome.failure, outcome.cause) == pod_room.reason_for(awaited)
     site.executor.release(run="a")  # the run is suspended
     site.executor.idle()
     assert (_pending_pod.read(site.home), site.executor.holds_gpu) == (_pending_pod.Awaited("", awaited), False)
-    assert site.attempt(PING).failure == _room.reason_for(awaited).text
+    assert site.attempt(PING).failure == pod_room.reason_for(awaited).text
     site.run(dataclasses.replace(PING, run="needs no GPU"))
 
     colleague.leave(site)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fl.config._project import manifest
 from fl.flower import records, signing
+from fl.projects import manifest
 from fl.protocol.operations import Initialise
 from tests.simulations.test_threaded_libraries import READERS
 

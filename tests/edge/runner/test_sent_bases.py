@@ -16,9 +16,9 @@ from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.protocol.site_state import StateRef
-from fl.tasks.weights._sent_base import link_beside, reference
-from fl.tasks.weights._sent_base.cache import Cache
-from fl.tasks.weights._sent_base.description import File
+from fl.tasks.weights.sent_base import link_beside, reference
+from fl.tasks.weights.sent_base.cache import Cache
+from fl.tasks.weights.sent_base.description import File
 from fl.worker.state_store import DirectoryStore, run_key
 from tests.support.approvals import a_home, a_request
 from tests.support.bases import FILES, pack, write_base

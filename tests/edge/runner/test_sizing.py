@@ -27,7 +27,7 @@ from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from fl.system import ports
+from fl.system.network import ports
 from tests.edge.runner.test_pods import IMAGE, container, write_message
 from tests.support.inbox import message_for
 from tests.support.waiting import wait_until

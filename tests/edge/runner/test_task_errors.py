@@ -16,7 +16,7 @@ from fl.data.access import DataAccess
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.protocol.operations import CheckData, Train
-from fl.system import ports
+from fl.system.network import ports
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.test_pods import IMAGE, write_message

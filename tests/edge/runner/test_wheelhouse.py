@@ -11,7 +11,7 @@ import pytest
 from edge.runner.clientapp import App
 from edge.runner.wheelhouse.supply import Supply
 from fl.protocol.requirements import Report, Unmet
-from fl.tasks._user_code import code
+from fl.tasks.user_code import code
 from tests.support.wheels import app_requiring, build_wheel, install
 
 

@@ -10,8 +10,8 @@ from edge.runner._task_executor import Execution
 from edge.runner.run_step import RunStep
 from edge.spool.datagrams import send
 from fl import cli
-from fl.config._project import manifest
 from fl.flower import records, signing
+from fl.projects import manifest
 from fl.protocol.operations import Ping
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_pods import write_message

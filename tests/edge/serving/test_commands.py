@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 
-from fl.serving._credentials import WatchedFiles, read_tokens
+from fl.serving.credentials import WatchedFiles, read_tokens
 from tests.support.artifacts import INPUTS
 from tests.support.model_server import request
 from tests.support.owner import Owner

@@ -15,7 +15,8 @@ from edge.serving import supervisor
 from edge.serving.controller import Controller
 from edge.serving.servers import read_server_file
 from fl.policy.reloading import PolicyFile
-from fl.system import installing, ports
+from fl.system.installation import installing
+from fl.system.network import ports
 from tests.support.model_server import request
 from tests.support.serving_site import ALIAS, KEY, artifact
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import fl
-from fl.aggregation import _ranges
+from fl.aggregation import tensor_ranges
 from fl.arrays import ArrayFile, Layout
 from fl.errors import RunError
 from fl.journal import events
@@ -129,9 +129,9 @@ def test_a_model_of_zeros_is_precise_in_round_1_in_any_units(tmp_path, scale):
 def test_small_initial_values_are_precise_in_round_1_beside_usual_ones():
     model = {"usual": np.ones(2, np.float32), "zeros": np.zeros(2, np.float32), "small": np.full(2, 1e-7, np.float32)}
     section = run_file().secagg
-    wanted = _ranges.initial(section, model)
-    assert _ranges.choose(section, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
-    limited = _ranges.choose(section, Layout.of(model), (), wanted, {"a": 8.0})
+    wanted = tensor_ranges.initial(section, model)
+    assert tensor_ranges.choose(section, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
+    limited = tensor_ranges.choose(section, Layout.of(model), (), wanted, {"a": 8.0})
     assert (limited.wide, limited.grown) == ((), {})
 
 
@@ -144,9 +144,9 @@ def test_a_decline_of_another_tensor_keeps_small_units_precise(tmp_path):
 def test_a_decline_that_no_mean_explains_keeps_small_units_precise():
     model = {"usual": np.ones(2, np.float32), "small": np.full(2, 1e-9, np.float32)}
     means = {name: tensor / 100 for name, tensor in model.items()}
-    used = _ranges.Ranges(wide=tuple(model), widened=tuple(model))
-    wanted = _ranges.grow(1.0, {}, used, model, means, was_declined=True)
-    assert _ranges.choose(run_file().secagg, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
+    used = tensor_ranges.Ranges(wide=tuple(model), widened=tuple(model))
+    wanted = tensor_ranges.grow(1.0, {}, used, model, means, was_declined=True)
+    assert tensor_ranges.choose(run_file().secagg, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
 
 
 def test_small_values_whose_updates_cancel_cost_one_attempt_in_the_run(tmp_path):
@@ -176,7 +176,7 @@ def test_a_decline_does_not_change_a_sampled_cohort(tmp_path):
 
 @pytest.mark.parametrize(("scale", "expected"), [(4.0, 2), (1e6, 3)])
 def test_a_tensor_too_large_for_the_usual_room_is_widened_in_steps(tmp_path, monkeypatch, scale, expected):
-    monkeypatch.setattr(_ranges, "MIN_WIDE_ELEMENTS", 1)
+    monkeypatch.setattr(tensor_ranges, "MIN_WIDE_ELEMENTS", 1)
     config = run_file(scales=[scale, scale])
     assert attempts(run(tmp_path, config)) == [expected]
     assert_is_fedavg(tmp_path, config)

@@ -21,7 +21,7 @@ from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
-from fl.workflows import _intervals
+from fl.workflows import interval_step
 from fl.workflows.training import Engine
 from simulations.engine.secure import secure_federation
 from tests.support.errors import raises_error
@@ -243,9 +243,9 @@ def test_state_that_is_lost_before_the_intervals_stops_the_run_instead_of_omitti
         return estimate(*arguments, **options)
 
     sites = Federation(tmp_path, 2, evaluation={"intervals": True})
-    estimate = _intervals.estimate
+    estimate = interval_step.estimate
     with monkeypatch.context() as patch:
-        patch.setattr(_intervals, "estimate", estimate_after_a_loss)
+        patch.setattr(interval_step, "estimate", estimate_after_a_loss)
         assert stops(sites) == {"site-4": 2}
     shutil.rmtree(tmp_path / "site-4", ignore_errors=True)
     (tmp_path / "kept").rename(tmp_path / "site-4")

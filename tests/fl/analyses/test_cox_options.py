@@ -11,7 +11,7 @@ import tomli_w
 from edge.approvals import _rows
 from fl import predict
 from fl.analyses.cox import Cox
-from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
+from fl.analyses.survival.intervals import IntervalLikelihood, Intervals
 from fl.errors import ConfigError, RunError, TaskError
 from fl.tasks.interface.site import Site
 from fl.workflows import export

@@ -16,7 +16,7 @@ from fl.analyses.kaplan_meier import KaplanMeier
 from fl.analyses.steps import Step
 from fl.errors import RunError, TaskError
 from fl.journal import upgrade
-from fl.report.analysis._methods import methods
+from fl.report.analysis.methods import methods
 from simulations import Scenario, simulate
 from tests.support.analyses import divide, fit
 

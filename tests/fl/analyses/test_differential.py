@@ -19,9 +19,9 @@ import pytest
 from edge.approvals import _rows
 from fl import predict
 from fl.analyses.export import export_analysis
-from fl.data import _logarithms, _row_rule, data_warnings
-from fl.data._expressions import Compiler
-from fl.data._grammar import parse
+from fl.data import data_warnings, logarithms, row_rule
+from fl.data.expressions import Compiler
+from fl.data.grammar import parse
 from fl.data.holdout import Holdout
 from fl.errors import RunError, TaskError
 from fl.runfile import options
@@ -37,7 +37,7 @@ SEEDS = range(*map(int, os.environ.get("FEDFLEET_R_SEEDS", "0:300").split(":")))
 
 def for_r(text):
     """Where a site warns that a logarithm is not exact, let R compute the same quotient."""
-    if any(_logarithms.warnings([parse(text, "")])):
+    if any(logarithms.warnings([parse(text, "")])):
         return re.sub(r"log10\(dose\)|log\(dose, 10\)", "(log(dose)/log(10))", text)
     return text
 
@@ -106,7 +106,7 @@ def compare(folder, seed):
 
 
 def compare_export(task, model, used, fitted, path):
-    export_analysis(task, {**model, _row_rule.TENSOR: np.ones(1, np.float32)}, path, name=task.kind, lineage={})
+    export_analysis(task, {**model, row_rule.TENSOR: np.ones(1, np.float32)}, path, name=task.kind, lineage={})
     exported = predict.load(path)
     *_, outputs = exported.predict({it.name: used[it.name].tolist() for it in exported.manifest.inputs}).values()
     if task.kind == "cox":  # R does not centre indicators

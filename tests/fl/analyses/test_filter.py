@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fl.analyses import Total, _exclusions
+from fl.analyses import Total, exclusions
 from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, FLError, TaskError
@@ -100,12 +100,12 @@ def test_a_small_count_of_people_does_not_follow_from_the_others():
     def shown(*counts):
         by_cause = [(count, (0, 0)) for count in counts[:3]]
         total = Total(
-            values={_exclusions.FIELD: np.ravel(counts), _exclusions.BY_CAUSE: np.ravel(by_cause)},
+            values={exclusions.FIELD: np.ravel(counts), exclusions.BY_CAUSE: np.ravel(by_cause)},
             rows=100,
             dropped=3,
             sites=3,
         )
-        lines = _exclusions.table(create(GLM | {"filter": ["a > 0", "b > 0", "c > 0"]}), total, 5)
+        lines = exclusions.table(create(GLM | {"filter": ["a > 0", "b > 0", "c > 0"]}), total, 5)
         return [(it["excluded"], it["remaining"]) for it in lines]
 
     expected = [(0, None), (None, None), (40, None), (None, 103), (None, None), (None, 100)]

@@ -9,7 +9,7 @@ import pytest
 
 from fl import predict
 from fl.analyses.export import export_analysis
-from fl.data._grammar import parse
+from fl.data.grammar import parse
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, FLError, RunError, TaskError
 from fl.tasks import registry

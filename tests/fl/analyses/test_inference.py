@@ -5,9 +5,9 @@ import dataclasses
 import numpy as np
 import pytest
 
-from fl.analyses import _subgroups
+from fl.analyses import subgroup_effects
 from fl.errors import ConfigError, TooFewSitesError
-from fl.metrics import _distributions
+from fl.metrics import distributions
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from tests.support import analyses, r_references
@@ -66,8 +66,8 @@ def test_the_summaries_equal_those_of_r():
 @pytest.mark.parametrize("df", [1, 7, 600, 10**7])
 def test_the_f_distribution_has_its_closed_forms(df):
     for value in (0, 0.01, 1, 3, 200):
-        assert _distributions._f_sf(value, 2, df) == close((1 + 2 * value / df) ** (-df / 2))
-        assert _distributions._f_sf(value, 1, df) == close(2 * _distributions.t_sf(value**0.5, df))
+        assert distributions._f_sf(value, 2, df) == close((1 + 2 * value / df) ** (-df / 2))
+        assert distributions._f_sf(value, 1, df) == close(2 * distributions.t_sf(value**0.5, df))
 
 
 def test_a_reference_counts_as_zero_and_a_level_without_rows_is_not_estimable():
@@ -85,7 +85,7 @@ def test_a_term_may_be_spelled_as_in_the_formula():
         for term in ("I(age / 10)", "I(age/10)")
     )
     assert copied == printed
-    subgroups = _subgroups.expand("m", registry.create("cox", options(table)), "I(age / 10)", ["bmi > 25"], {})
+    subgroups = subgroup_effects.expand("m", registry.create("cox", options(table)), "I(age / 10)", ["bmi > 25"], {})
     assert next(subgroups).terms == ["I(age/10)"]
     with pytest.raises(ConfigError, match="names a coefficient twice"):
         fit(table | {"contrasts": {"20 years": {"I(age / 10)": 1, "I(age/10)": 1}}})

@@ -8,7 +8,7 @@ import pytest
 from fl.analyses.glm import GLM
 from fl.config import load, to_dict
 from fl.errors import ConfigError
-from fl.tasks.builtin._filter import built_in_option
+from fl.tasks.builtin.row_filter import built_in_option
 from fl.tasks.builtin.tabular import Tabular
 
 OPTIONS = {"target": "y", "columns": ["x"]}

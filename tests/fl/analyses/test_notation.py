@@ -11,11 +11,11 @@ import pytest
 from edge.approvals import _rows
 from fl import predict
 from fl.analyses import FitOptions
-from fl.data._formula import respelled
 from fl.data.access import DataAccess
+from fl.data.formula import respelled
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RunError, TaskError
-from fl.policy._selections import selections_of
+from fl.policy.row_selections import selections_of
 from fl.protocol.operations import RunQuery
 from fl.report.analysis import analysis_tables
 from fl.runfile import RunConfig, options

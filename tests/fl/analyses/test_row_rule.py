@@ -10,7 +10,7 @@ from fl import predict
 from fl.analyses import Estimates, Reals, Step
 from fl.analyses.query import AnalysisQuery
 from fl.analyses.regression.glm_options import GLMOptions
-from fl.data import _row_rule, data_warnings
+from fl.data import data_warnings, row_rule
 from fl.data.access import DataAccess
 from fl.errors import FLError, RunError
 from fl.workflows import export
@@ -49,7 +49,7 @@ def fit_by_column(patch):
     answer = AnalysisQuery.answer
 
     def by_column(query, task, site, *given):
-        access = dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN)
+        access = dataclasses.replace(site.access, row_rule=row_rule.BY_COLUMN)
         return answer(query, task, dataclasses.replace(site, access=access), *given)
 
     patch.setattr(FitAnalysis, "__post_init__", lambda fit: None)
@@ -71,7 +71,7 @@ def odds_ratio(result):
     ],
 )
 def test_the_text_says_where_the_rules_can_differ(formula, columns):
-    assert list(_row_rule.nullable_columns(formula)) == columns.split()
+    assert list(row_rule.nullable_columns(formula)) == columns.split()
 
 
 def test_a_masked_study_keeps_the_rule_after_its_formula_has_finished(tmp_path):

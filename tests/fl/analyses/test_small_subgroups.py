@@ -10,14 +10,14 @@ import pytest
 
 from fl.aggregation.aggregator import Aggregator
 from fl.analyses import FitOptions
-from fl.analyses._omission import KEY, Omission
+from fl.analyses.omissions import KEY, Omission
 from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.errors import TooFewSitesError
 from fl.journal.event_log import load_state
 from fl.protocol.operations import RunQuery
 from fl.protocol.port import Failure
-from fl.workflows import _withheld
+from fl.workflows import withheld
 from fl.workflows.analysis import FitAnalysis, _FitStudy
 from tests.support.policies import STRICT_UNMASKED
 from tests.support.rounds import fits
@@ -282,7 +282,7 @@ def test_a_site_refuses_a_query_that_leaves_out_too_little(create, asked, declar
 @extended
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_centre_that_ignores_the_data_check_gets_a_refusal(create, monkeypatch, secure):
-    monkeypatch.setattr(_withheld, "agree", lambda *_, **__: Omission())
+    monkeypatch.setattr(withheld, "agree", lambda *_, **__: Omission())
     study = create(GLM, secure=secure)
     with pytest.raises(TooFewSitesError, match=r"a subgroup by old has too few data .* remove these subgroups"):
         study.serve()

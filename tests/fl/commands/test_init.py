@@ -14,11 +14,11 @@ import jsonschema
 import pytest
 
 from fl import cli
-from fl.commands import _schema
-from fl.flower import _app_settings
+from fl.commands import schema
+from fl.flower import app_settings
 from fl.runfile import RunConfig
-from fl.system import resources
-from fl.tasks._script.supplied import fedfleet_script
+from fl.system.installation import resources
+from fl.tasks.script.supplied import fedfleet_script
 from tests.support.pretrained import pretrained
 
 TEMPLATES = ["tabular", "images", "text", "time-series", "segmentation", "script", "study", "flower-app"]
@@ -114,7 +114,7 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
         tables = tomllib.loads(text)
         assert "version" not in tables
     else:
-        assert _app_settings.keep_loaded(tomllib.loads((project / "pyproject.toml").read_text()))
+        assert app_settings.keep_loaded(tomllib.loads((project / "pyproject.toml").read_text()))
 
 
 def test_the_list_has_the_templates_and_then_every_example(capsys):
@@ -172,7 +172,7 @@ def test_a_failure_leaves_nothing(target, error, monkeypatch):
     def fail(kind):
         raise error
 
-    monkeypatch.setattr(_schema, "schema_of", fail)
+    monkeypatch.setattr(schema, "schema_of", fail)
     assert cli.run(["init", "time-series", target]) != 0
     assert os.listdir() == []
 

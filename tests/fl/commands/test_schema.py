@@ -11,8 +11,8 @@ import yaml
 from jsonschema import Draft202012Validator
 
 from fl import cli
-from fl.commands._schema import KINDS, schema_of
-from fl.config._spelling import british
+from fl.commands.schema import KINDS, schema_of
+from fl.config.spelling import british
 from fl.policy.templates import PRESETS
 from simulations.scenario import shipped
 from tests.support import pages

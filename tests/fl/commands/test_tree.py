@@ -11,7 +11,7 @@ import click
 import pytest
 
 from fl import cli, simulate
-from fl.commands import _json_output, tree
+from fl.commands import json_output, tree
 from fl.commands.help import _EXAMPLES
 from tests.support import pages
 
@@ -173,7 +173,7 @@ def test_a_federation_that_is_starting_is_not_started_again(tmp_path, capfd):
 
 
 def test_predictions_are_numbers_and_copied_columns_stay_text():
-    rows = _json_output.READERS["model predict"]("id,label,probability_no\n007,no,0.75\n")["rows"]
+    rows = json_output.READERS["model predict"]("id,label,probability_no\n007,no,0.75\n")["rows"]
     assert rows == [{"id": "007", "label": "no", "probability_no": 0.75}]
 
 

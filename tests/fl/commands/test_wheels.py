@@ -18,7 +18,7 @@ from packaging.utils import canonicalize_name
 from edge.runner.wheelhouse.resolver import Resolver
 from edge.runner.wheelhouse.wheels import list_wheels
 from fl import cli
-from fl.commands._wheels import image
+from fl.commands.wheels import image
 from fl.flower.apps import environment
 from images import wheels as recipes
 from tests.support.pages import ROOT

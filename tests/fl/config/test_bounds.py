@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import pytest
 
 from fl.config import load
-from fl.config._bounds import Positive, PositiveInt, Range, ShareOrCount, check_bounds
+from fl.config.bounds import Positive, PositiveInt, Range, ShareOrCount, check_bounds
 from fl.errors import ConfigError
 from fl.strategies.averaging import FedProx
 from tests.support.errors import raises_error

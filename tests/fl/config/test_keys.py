@@ -13,13 +13,13 @@ import pytest
 from edge.fleet.config import Fleet
 from edge.home import SiteFile
 from fl.config import _keys_of, load, unknown
-from fl.config._keys import SYNONYMS
-from fl.config._spelling import british
+from fl.config.key_matching import SYNONYMS
+from fl.config.spelling import british
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.policy.loader import Policy
-from fl.runfile import RunConfig, _tables, options
-from fl.runfile._written import written_of
+from fl.runfile import RunConfig, options, raw_tables
+from fl.runfile.written import written_of
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
 from fl.tasks.interface.training import TrainingConfig
@@ -62,7 +62,7 @@ def validate(cls: Any, tables: dict[str, Any]) -> None:
 
 def hint_for(settings: dict[str, Any], cls: Any = RunConfig) -> str:
     with pytest.raises(ConfigError, match="unknown") as caught:
-        validate(cls, _tables.overridden(RunConfig, DIGITS, settings))
+        validate(cls, raw_tables.overridden(RunConfig, DIGITS, settings))
     return str(caught.value.hint)
 
 
@@ -192,10 +192,10 @@ def test_the_constructor_converts_the_options_of_a_built_in_task():
 @pytest.mark.parametrize("in_override", [str, american])
 def test_an_override_replaces_the_key_in_either_spelling(in_file, in_override):
     tables = tomllib.loads(in_file(BRITISH))
-    settings = _tables.settings(
+    settings = raw_tables.settings(
         [in_override(it) for it in ("training.optimiser=adamw", "task.centred=false", "personalisation=none")]
     )
-    config = RunConfig.from_dict(_tables.overridden(RunConfig, tables, settings))
+    config = RunConfig.from_dict(raw_tables.overridden(RunConfig, tables, settings))
     assert (config.training.optimiser, config.task["centred"], config.personalisation) == ("adamw", False, None)
     assert Scenario.from_dict(tables).changed(settings).config == config
 
@@ -215,7 +215,7 @@ def test_a_sweep_has_the_same_runs_in_either_spelling():
     "read",
     [
         lambda it: RunConfig.from_dict({**DIGITS, "training": {key.partition(".")[2]: "sgd" for key in it}}),
-        lambda it: _tables.overridden(RunConfig, DIGITS, dict.fromkeys(it, "sgd")),
+        lambda it: raw_tables.overridden(RunConfig, DIGITS, dict.fromkeys(it, "sgd")),
         lambda it: Scenario.from_dict(DIGITS).changed(dict.fromkeys(it, "sgd")),
         lambda it: Scenario.from_dict({**DIGITS, "sweep": {key: ["sgd"] for key in it}}),
     ],
@@ -240,14 +240,14 @@ def test_the_names_of_a_user_are_kept():
     assert all(stored[name].items() >= tables[name].items() for name in tables)
     table = {"name": "tabular", "columns": ["center"], "target": "color", "categories": {"center": ["centered"]}}
     assert RunConfig.from_dict({"task": table}).task == table
-    changed = _tables.overridden(RunConfig, {"task": table}, {"task.categories.center": ["color"]})
+    changed = raw_tables.overridden(RunConfig, {"task": table}, {"task.categories.center": ["color"]})
     assert changed["task"]["categories"] == {"center": ["color"]}
 
 
 def test_an_override_or_a_sweep_that_selects_a_custom_task_keeps_its_options():
     settings = {"task.center": 1, "task.name": "mine:Task"}
     expected = {"name": "mine:Task", "center": 1}
-    assert _tables.overridden(RunConfig, DIGITS, settings)["task"] == expected
+    assert raw_tables.overridden(RunConfig, DIGITS, settings)["task"] == expected
     assert Scenario.from_dict(DIGITS).changed(settings).config.task == expected
     swept = Scenario.from_dict({**DIGITS, "sweep": {key: [value] for key, value in settings.items()}})
     assert swept.variants()[0].scenario.config.task == expected
@@ -267,7 +267,7 @@ def test_every_british_option_of_a_built_in_task_or_strategy_is_listed():
     classes += [(cls, "strategy") for cls in strategies.STRATEGIES.values()]
     names = {name for it in classes for key, values in _keys_of(*it).items() for name in (key, *map(str, values))}
     found = {name for name in names if american(name) != name and british(american(name)) == name}
-    assert found == _tables._TASK_KEYS.keys() - {"task"}
+    assert found == raw_tables._TASK_KEYS.keys() - {"task"}
 
 
 @pytest.mark.parametrize("cls", [RunConfig, Scenario, ServerConfig, Fleet, Gate, PipelineConfig, Policy, SiteFile])

@@ -3,7 +3,7 @@
 import pytest
 
 from edge.datasets import Dataset
-from fl.data._grammar import parse
+from fl.data.grammar import parse
 from fl.errors import ConfigError
 
 

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Sequence
 
-from fl.config._records import as_dict, as_record
+from fl.config.records import as_dict, as_record
 
 
 @dataclasses.dataclass

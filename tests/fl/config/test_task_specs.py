@@ -9,12 +9,12 @@ from pkgutil import resolve_name
 import pytest
 
 from fl.analyses import Analysis
-from fl.config import _task_specs
-from fl.config._task_specs import ANALYSES, TASKS
+from fl.config import task_specs
+from fl.config.task_specs import ANALYSES, TASKS
 from fl.runfile.privacy_defaults import STEPS
 
 ROOT = Path(__file__).parents[3]
-OWNERS = (Path(_task_specs.__file__), ROOT / "fl/analyses", ROOT / "fl/tasks/builtin")
+OWNERS = (Path(task_specs.__file__), ROOT / "fl/analyses", ROOT / "fl/tasks/builtin")
 
 USES = {("selftest.py", "glm"), ("demo_run.py", "digits")}
 """The self-test and the demo each run one task."""
@@ -48,7 +48,7 @@ def names_in_template(source):
 
 
 def test_no_other_package_matches_the_name_of_a_task():
-    """If this fails, declare a property in fl/config/_task_specs.py, and ask for that."""
+    """If this fails, declare a property in fl/config/task_specs.py, and ask for that."""
     readers = {".py": names_in_python} | dict.fromkeys((".html", ".yaml", ".tpl"), names_in_template)
     found = {
         (path.name, name)

@@ -10,10 +10,10 @@ import pytest
 from edge import datasets
 from fl import cli, disclosure
 from fl.data import data_warnings, tables
-from fl.data._versions import digests, hashing, reading
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.data.images import label_table
+from fl.data.versions import digests, hashing, reading
 from fl.errors import ConfigError, FaultError
 from fl.tasks import Site, create
 

@@ -9,12 +9,12 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fl.data._versions import comparison, digests, hashing
 from fl.data.column_mapping import SiteTask
+from fl.data.versions import comparison, digests, hashing
 from fl.tasks.interface.site import Site
-from fl.worker import _data_version
-from fl.worker._version_slot import DIGESTS, Order, Report
+from fl.worker import data_version
 from fl.worker.state_store import DirectoryStore
+from fl.worker.version_slot import DIGESTS, Order, Report
 from tests.support.workbooks import write_workbook
 
 KEY = bytes(range(32))
@@ -59,14 +59,14 @@ def corrected(rows, count):
 def report_on(folder, id_column="pid", known_stamp="", key=KEY, during=lambda: None, **mapping):
     store = DirectoryStore(folder.with_suffix(".store"), durable=False)
     order = Order(key=key.hex(), id_column=id_column, columns=[], known_stamp=known_stamp)
-    with _data_version.reporting(store, order, Site("oslo", folder, task=SiteTask(**mapping)), "hash"):
+    with data_version.reporting(store, order, Site("oslo", folder, task=SiteTask(**mapping)), "hash"):
         during()
     return Report.read(store), digests.load(store.path / DIGESTS, key)
 
 
 @pytest.fixture
 def digest(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(_data_version, "TICK_S", 0)
+    monkeypatch.setattr(data_version, "TICK_S", 0)
 
     def digest(rows, id_column="pid", write=as_csv, **options):
         folder = tmp_path_factory.mktemp("version")

@@ -8,12 +8,13 @@ from flwr.app import Context, Message, RecordDict
 
 from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.data.access import DataAccess
-from fl.flower import files, records
+from fl.flower import records
 from fl.flower.client_app import app
+from fl.flower.grid import files
 from fl.flower.node import site_of
 from fl.flower.wire.messages import ensure_identity, file_named, with_file
 from fl.protocol.port import Reply, Request
-from fl.system.digests import file_digest
+from fl.system.files.digests import file_digest
 
 WARD = {
     "site": "ward-7",

@@ -16,8 +16,8 @@ from fl.flower.wire.messages import ensure_identity
 from fl.privacy.ledger import Ledger, ledger_path, ledger_paths
 from fl.protocol.operations import CountClasses
 from fl.secagg.errors import PolicyError
+from tests.fl.flower.secagg.test_secagg_app import Sites, train
 from tests.fl.flower.test_privacy_app import TASK, by_records
-from tests.fl.flower.test_secagg_app import Sites, train
 from tests.support.policies import OPEN
 from tests.support.policy_site import V3
 

@@ -18,7 +18,7 @@ from fl.secagg.roster import parse_roster
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer.loop import evaluate
-from tests.fl.flower.test_secagg_app import Sites
+from tests.fl.flower.secagg.test_secagg_app import Sites
 
 pytestmark = pytest.mark.guarantee
 

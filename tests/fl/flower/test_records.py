@@ -10,7 +10,7 @@ from flwr.common.constant import ErrorCode
 
 from fl.arrays import Layout
 from fl.flower import records
-from fl.flower.grid import FAILURES, site_id
+from fl.flower.grid.grid_sites import FAILURES, site_id
 from fl.protocol.operations import as_sent
 from fl.protocol.port import Failure, Reply, Request
 

@@ -8,7 +8,7 @@ from flwr.app import Error, Message, RecordDict
 from fl.causes import Cause, Reason
 from fl.flower import records
 from fl.flower.apps import contents
-from fl.flower.grid import GridSites
+from fl.flower.grid.grid_sites import GridSites
 from fl.flower.wire import app_messages, messages
 from fl.link import link_pb2 as link
 from fl.link.envelope import reason_in

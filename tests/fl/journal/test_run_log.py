@@ -5,7 +5,7 @@ import sys
 
 from fl.flower.output_capture import OutputCapture
 from fl.journal import run_log
-from fl.system import state_directory
+from fl.system.files import state_directory
 from fl.system.logs import log_rotation
 
 

@@ -12,7 +12,7 @@ from fl.journal import events, snapshot
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS, Journal, Reader, load_state
 from fl.secagg.storage import load_ledger
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from tests.fl.workflows import test_private as private
 from tests.support.rounds.secure_simulator import run_securely, secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config

@@ -13,15 +13,15 @@ import pytest
 from scipy import stats
 
 from fl.data.access import DataAccess
-from fl.metrics import _influence, pooled
+from fl.metrics import pooled, unit_influence
 from fl.queries import suppression
-from fl.queries._intervals import SquaredInfluences
-from fl.queries._observation import observe
+from fl.queries.intervals import SquaredInfluences
+from fl.queries.observation import observe
 from fl.queries.placements import MeanPlacements
-from fl.tasks._script.evaluation import result_of
-from fl.tasks._script.messages import Message
 from fl.tasks.base import Site
-from fl.workflows import _intervals
+from fl.tasks.script.evaluation import result_of
+from fl.tasks.script.messages import Message
+from fl.workflows import interval_step
 
 PATIENTS = 200
 ASKED = ("auroc",)
@@ -53,9 +53,11 @@ def first_pass(site, patients, labels, scores, num_sites):
     sums = pooled.add_sums(suppression.suppress_sums(it.result.sums, min_cell, is_masked=True) for it in observations)
     metrics = {"accuracy": float(np.mean((scores > 0) == labels)), **pooled.values(ASKED, sums)}
     if metrics.pop("auroc_approx", None):
-        placements = sum(_influence.mean_placements(it.rows.cells, sums) for it in observations)
+        placements = sum(unit_influence.mean_placements(it.rows.cells, sums) for it in observations)
         metrics["auroc"] = MeanPlacements(model="", totals=sums).auroc(placements)
-    model = _intervals.Evaluated(file=Path(), result={"metrics": metrics, "rows": len(labels)}, asked=ASKED, sums=sums)
+    model = interval_step.Evaluated(
+        file=Path(), result={"metrics": metrics, "rows": len(labels)}, asked=ASKED, sums=sums
+    )
     return model, observations
 
 
@@ -92,8 +94,8 @@ def estimates(random, mean_rows, min_cell):
             }
         models.append(model)
         answers.append({"metrics": metrics})
-    difference = _intervals._differences(models, answers)["auroc"]
-    return _intervals._of_model(models[0], answers[0]) | {"difference": difference}
+    difference = interval_step._differences(models, answers)["auroc"]
+    return interval_step._of_model(models[0], answers[0]) | {"difference": difference}
 
 
 def coverage(mean_rows, min_cell=1, repeats=1000):

@@ -12,10 +12,10 @@ import pytest
 from scipy import special, stats
 from sklearn.metrics import average_precision_score, brier_score_loss, roc_auc_score
 
-from fl.metrics import _examples, _influence, merged_bins, pooled
+from fl.metrics import example_parts, merged_bins, pooled, unit_influence
 from fl.queries.placements import MeanPlacements
 from fl.queries.suppression import People, suppress_sums
-from fl.workflows import _intervals
+from fl.workflows import interval_step
 
 MIN_CELL = 5
 
@@ -40,7 +40,7 @@ TABLE = [Case(4, 15, 35), Case(6, 7, 53), Case(6, 8, 300, shift=1.5), Case(8, 5,
 
 def evaluate(labels, scores, names, people=None):
     """Return a site's examples, and the sums that it sends."""
-    with _examples.collecting(wants_values=False) as examples:
+    with example_parts.collecting(wants_values=False) as examples:
         sums = pooled.classification_sums(names, np.column_stack([np.zeros(len(scores)), scores]), labels)
     return examples, suppress_sums(sums, MIN_CELL, is_masked=True, people=people)
 
@@ -63,16 +63,16 @@ def estimate(sites):
     assert len(sites) - sums.get(pooled.WITHOUT_SCORES, 0) == len(covered)
     batches = [evaluations[place][0].cells[0] for place in covered]
     cells = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
-    rows = _influence.Rows(units_N=np.arange(len(cells["actual"])), values={}, cells=cells, regression=None)
-    influence = _influence.of_metric("auroc", ["auroc"], rows, sums)
+    rows = unit_influence.Rows(units_N=np.arange(len(cells["actual"])), values={}, cells=cells, regression=None)
+    influence = unit_influence.of_metric("auroc", ["auroc"], rows, sums)
     answer = {
         "sites_without_values": 0,
         "sites_without_matrix": 0,
         "informative": influence.num_informative,
         "squares": float(influence.values_U @ influence.values_U),
     }
-    model = _intervals.Evaluated(file=Path(), result={"metrics": {"auroc": corrected}}, asked=("auroc",), sums=sums)
-    found = _intervals._of_model(model, {"metrics": {"auroc": answer}})["auroc"]
+    model = interval_step.Evaluated(file=Path(), result={"metrics": {"auroc": corrected}}, asked=("auroc",), sums=sums)
+    found = interval_step._of_model(model, {"metrics": {"auroc": answer}})["auroc"]
     exact = roc_auc_score(*joined(sites[place] for place in covered))
     return pooled.values(["auroc"], sums)["auroc_approx"], found, exact
 
@@ -113,7 +113,7 @@ def test_three_classes_are_corrected_too():
         logits = random.normal(1.2 * np.eye(3)[labels])
         evaluations = []
         for rows in np.split(np.arange(210), 5):
-            with _examples.collecting(wants_values=False) as examples:
+            with example_parts.collecting(wants_values=False) as examples:
                 sums = pooled.classification_sums(["auroc"], logits[rows], labels[rows])
             evaluations.append((examples, suppress_sums(sums, MIN_CELL, is_masked=True)))
         query = MeanPlacements(model="", totals=pooled.add_sums(sent for _, sent in evaluations))

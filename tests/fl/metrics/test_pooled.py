@@ -11,7 +11,7 @@ from sklearn import metrics as expected
 
 from fl.errors import ConfigError, TaskError
 from fl.metrics import combining, pooled, ranking, score_bins
-from fl.tasks.interface._results import EvaluationResult
+from fl.tasks.interface.results import EvaluationResult
 
 RANDOM = np.random.default_rng(7)
 

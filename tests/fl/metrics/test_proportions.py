@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from statsmodels.stats.proportion import proportion_confint
 
-from fl.metrics import _estimates
-from fl.queries import _intervals as queries
+from fl.metrics import estimates as estimates_module
+from fl.queries import intervals as queries
 from fl.tasks import Site
-from fl.tasks._script.evaluation import result_of
-from fl.tasks._script.messages import Message
 from fl.tasks.interface.state import SiteState
-from fl.workflows import _intervals
+from fl.tasks.script.evaluation import result_of
+from fl.tasks.script.messages import Message
+from fl.workflows import interval_step
 from tests.support.habits import Plain
 
 
@@ -26,14 +26,14 @@ def second_pass(monkeypatch, arrays_of, asked, site, **options):
     monkeypatch.setattr(queries, "evaluate_model", evaluate)
     result = evaluate()
     found = {"metrics": result.metrics, "rows": result.num_examples}
-    model = _intervals.Evaluated(file=Path(), result=found, asked=asked, sums=result.sums)
+    model = interval_step.Evaluated(file=Path(), result=found, asked=asked, sums=result.sums)
     query = queries.SquaredInfluences(metrics=tuple(result.metrics), asked=asked, totals=dict(model.totals), **options)
     return model, query.read(query.answer(Plain(), site, None, None))
 
 
 def estimates(monkeypatch, arrays):
     asked = ("sensitivity", "specificity")
-    return _intervals._of_model(*second_pass(monkeypatch, lambda: arrays, asked, Site("a"), model=""))
+    return interval_step._of_model(*second_pass(monkeypatch, lambda: arrays, asked, Site("a"), model=""))
 
 
 LABELS = np.repeat([0, 1], [282, 58])
@@ -69,9 +69,9 @@ def test_two_models_are_paired_only_in_a_fixed_order(monkeypatch, is_shuffled):
         second_pass(monkeypatch, functools.partial(arrays_of, first), (), site, model="a", is_kept=True),
         second_pass(monkeypatch, functools.partial(arrays_of, second), (), site, model="b", other="a"),
     ]
-    difference = _intervals._differences(*zip(*passes, strict=True))["error"]
+    difference = interval_step._differences(*zip(*passes, strict=True))["error"]
     assert difference.value == pytest.approx((first - second).mean())
-    assert difference.cause == (_estimates.VARYING_ORDER if is_shuffled else "")
+    assert difference.cause == (estimates_module.VARYING_ORDER if is_shuffled else "")
     assert difference.standard_error == (
         None if is_shuffled else pytest.approx((first - second).std(ddof=1) / 200**0.5)
     )

@@ -12,7 +12,7 @@ from fl.errors import ConfigError, FLError
 from fl.journal.event_log import load_state
 from fl.metrics import combining, pooled, ranking, score_bins
 from fl.queries.suppression import suppress_sums
-from fl.tasks.interface._results import EvaluationResult
+from fl.tasks.interface.results import EvaluationResult
 from tests.fl.tasks.test_habits import X, Y, auroc, simulated
 from tests.support.habits import Plain
 from tests.support.task_projects import write

@@ -5,7 +5,7 @@ import typing
 
 import pytest
 
-from fl.policy._selections import NEUTRAL, SELECTING
+from fl.policy.row_selections import NEUTRAL, SELECTING
 from fl.runfile import RunConfig
 from fl.tasks import registry
 

@@ -18,7 +18,7 @@ from pyarrow import parquet
 from fl import cli
 from fl.data.column_mapping import SiteTask
 from fl.data.images import decoding
-from fl.data.tables import _padded
+from fl.data.tables import padded
 from fl.errors import InputError
 from fl.predict import ReadOptions, load
 from fl.predict.manifest import Input
@@ -265,7 +265,7 @@ def test_ids_keep_their_zeros_in_opendocument_and_statistics_files(tmp_path):
             '<table:table-cell office:value-type="float" office:value="7"><text:p>00007</text:p></table:table-cell>'
             "</table:table-row></table:table></office:body>",
         )
-    assert _padded.read(tmp_path / "rows.ods", "a") == {(2, 3): "00007"}
+    assert padded.read(tmp_path / "rows.ods", "a") == {(2, 3): "00007"}
     pyreadstat, model = pytest.importorskip("pyreadstat"), load(tabular_artifact(tmp_path / "model.onnx"))
     frame = pd.DataFrame({"id": [7.0], "age": [61.0], "ward": ["surgery"]})
     for writer, name, form in (("sav", "a.sav", "N5"), ("dta", "a.dta", "%05.0f"), ("xport", "a.xpt", "Z5.")):

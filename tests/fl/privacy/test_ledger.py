@@ -21,7 +21,7 @@ from fl.privacy.ledger import (
     ledger_paths,
     note_unprotected,
 )
-from fl.system.hash_chain import encode_line
+from fl.system.files.hash_chain import encode_line
 from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
 

@@ -9,10 +9,10 @@ import pytest
 from edge.runner import secagg_files
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
-from fl.privacy import _checkpoints, ledger
+from fl.privacy import checkpoints, ledger
 from fl.privacy.cost import epsilon_of
 from fl.privacy.ledger import FILE, BudgetSpentError, Ledger, NewerLedgerError, note_unprotected
-from fl.system.hash_chain import decode_line, encode_line
+from fl.system.files.hash_chain import decode_line, encode_line
 from tests.fl.privacy.test_ledger import append_as_another_release, cheapen, cut, lose, payment, tear
 from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
@@ -128,8 +128,8 @@ def test_a_checkpoint_does_not_hide_damage(path, harm, run):
 
 
 def test_damage_without_a_trace_in_the_metadata_lowers_no_count_and_is_found_by_the_owners_read(path, monkeypatch):
-    version = _checkpoints.fingerprint(path)
-    monkeypatch.setattr(_checkpoints, "fingerprint", lambda _: version)
+    version = checkpoints.fingerprint(path)
+    monkeypatch.setattr(checkpoints, "fingerprint", lambda _: version)
     edit_first_line(path)
     assert_counts(path, LINES)
     for read in (Ledger(path).read, Ledger(path).epsilon_spent):

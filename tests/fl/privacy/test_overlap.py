@@ -11,15 +11,15 @@ from fl.aggregation.private import option, terms_of
 from fl.config import to_dict
 from fl.errors import ConfigError
 from fl.journal.event_log import load_config
-from fl.privacy._overlap import epsilon_if_shared
 from fl.privacy.ledger import Ledger, ledger_path
+from fl.privacy.overlap import epsilon_if_shared
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import Train
 from fl.protocol.protection import MinimumProtection, declared
 from fl.runfile import MeasureSection, RunConfig
 from fl.tasks import Site, registry
-from fl.tasks._user_code._outline import of_source, of_task
 from fl.tasks.trainer.loop import initial_arrays
+from fl.tasks.user_code.outline import of_source, of_task
 from fl.worker.worker import Worker
 from tests.support.errors import raises_error
 from tests.support.policies import closed

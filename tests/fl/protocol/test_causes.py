@@ -8,14 +8,14 @@ import pytest
 from fl import disclosure
 from fl.causes import Cause
 from fl.data import data_warnings
-from fl.data.tables import _yes_no
+from fl.data.tables import yes_no
 from fl.errors import StorageError
 from fl.link import waits
 from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.report.advice import advice
 from fl.report.condition import remedy
 from fl.report.summary import RunSummary
-from fl.system._file_errors import lacks_space, writing
+from fl.system.files.file_errors import lacks_space, writing
 from fl.worker.state_store import ANSWER, DirectoryStore, run_key
 from server.actions import pipelines, recovery
 
@@ -86,7 +86,7 @@ def test_a_directory_in_place_of_a_state_file_is_no_reason_to_wait(tmp_path):
 
 
 def test_the_texts_of_layers_that_cannot_import_the_causes_still_have_theirs():
-    assert has_tag(_yes_no.UNDECIDED, Tag.UNDECIDED_VALUE)
+    assert has_tag(yes_no.UNDECIDED, Tag.UNDECIDED_VALUE)
     assert has_tag(data_warnings._NO_ACCURACY, Tag.NO_ACCURACY)
 
 

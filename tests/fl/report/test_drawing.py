@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 import fl.report
-from fl.protocol._time_parts import LABELS
+from fl.protocol.time_parts import LABELS
 from fl.report import formatting
 from fl.report.render import charts, drawing, plot
 from fl.report.render.charts import Band, Series

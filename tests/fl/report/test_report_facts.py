@@ -20,7 +20,7 @@ from fl.report.facts.gather import gather
 from fl.report.prices import read_prices
 from fl.report.render.page import render
 from fl.report.render.view import tiles
-from fl.system.digests import file_digest
+from fl.system.files.digests import file_digest
 from fl.workflows.training import Engine
 from tests.support.journals import EVENTS, cut, failing, journal, killed_in_round_two, resume
 from tests.support.rounds.simulator import SimulatedSite, SimulatedTime, SiteSimulator, federation, run_config

@@ -7,10 +7,10 @@ import math
 import pytest
 
 from fl.journal import events
-from fl.journal._critical_path import CriticalPath, RoundPath, parts_of
+from fl.journal.critical_path import CriticalPath, RoundPath, parts_of
 from fl.report import advice, export
-from fl.report._overheads import overheads
 from fl.report.facts.gather import gather
+from fl.report.overheads import overheads
 from fl.report.render.page import render
 from tests.support.journals import after, cut, journal, killed_in_round_two
 from tests.support.random_journals import KINDS, RandomRun

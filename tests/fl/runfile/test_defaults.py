@@ -9,11 +9,11 @@ from fl.aggregation import masked_metrics
 from fl.config.overrides import flattened
 from fl.errors import ConfigError
 from fl.journal.upgrade import with_first_defaults
-from fl.runfile import RunConfig, _effects
-from fl.runfile._tables import overridden, settings
-from fl.runfile._timeouts import Timeouts
-from fl.runfile._written import written_of
-from fl.tasks._user_code._outline import Outline
+from fl.runfile import RunConfig, ineffective_keys
+from fl.runfile.raw_tables import overridden, settings
+from fl.runfile.timeouts import Timeouts
+from fl.runfile.written import written_of
+from fl.tasks.user_code.outline import Outline
 from simulations import Scenario
 from tests.support.errors import raises_error
 
@@ -80,7 +80,7 @@ def as_first_stored(text):
 
 
 def warnings_of(config):
-    return _effects.warnings(config, Outline(), written_of(config))
+    return ineffective_keys.warnings(config, Outline(), written_of(config))
 
 
 @pytest.mark.parametrize(("written", "added"), CASES)

@@ -6,14 +6,14 @@ import pytest
 
 from fl.errors import ConfigError
 from fl.protocol.protection import declared
-from fl.runfile import RunConfig, SecAggSection, _tables
+from fl.runfile import RunConfig, SecAggSection, raw_tables
 
 TASK = '[task]\nname = "digits"\n'
 
 
 def loaded(tmp_path, text, *options):
     (tmp_path / "run.toml").write_text(text)
-    return RunConfig.from_file(tmp_path / "run.toml", overrides=_tables.settings(options))
+    return RunConfig.from_file(tmp_path / "run.toml", overrides=raw_tables.settings(options))
 
 
 def test_false_survives_storing_and_declares_no_masks(tmp_path):

@@ -3,10 +3,10 @@
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from fl.secagg._roster_review import Change, Kind, review
 from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Entry, Roster, sign_roster
+from fl.secagg.roster_review import Change, Kind, review
 from tests.support.errors import raises_error
 
 SIGNER = Identity("authority", Ed25519PrivateKey.generate())

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from fl.secagg import errors, keys
-from fl.secagg._vector_file import VectorFile
 from fl.secagg.encoding import enc
 from fl.secagg.keystream import keystream
 from fl.secagg.messages import (
@@ -28,6 +27,7 @@ from fl.secagg.replay import replay
 from fl.secagg.roster import Entry, roster_hash, sign_roster
 from fl.secagg.session import session_model_id
 from fl.secagg.shamir import SHARE_BYTES
+from fl.secagg.vector_file import VectorFile
 from fl.secagg.vectors import vector_digest
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import (

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from fl.secagg import _masking
-from fl.secagg._vector_file import VectorFile
+from fl.secagg import masking
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.errors import ModelMismatchError, UpdateError, VectorError
 from fl.secagg.profiles import _WIDE_CLIP
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
+from fl.secagg.vector_file import VectorFile
 from fl.secagg.vectors import vector_digest
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import AUTHORITY, SERVER, Federation
@@ -63,7 +63,7 @@ def test_chunks_and_files_give_the_bytes_and_the_result_of_whole_vectors(tmp_pat
     parameters = sum(settings["sizes"])
     whole = Federation(4, parameters, settings=settings)
     expected = whole.run({"mask": whole.names[:1]})
-    monkeypatch.setattr(_masking, "CHUNK", CHUNK)
+    monkeypatch.setattr(masking, "CHUNK", CHUNK)
     chunked = WithFiles(4, parameters, settings=settings, directory=tmp_path)
     result = chunked.run({"mask": whole.names[:1]})
 
@@ -82,7 +82,7 @@ def test_chunks_and_files_give_the_bytes_and_the_result_of_whole_vectors(tmp_pat
 
 
 def test_a_value_that_is_not_finite_in_a_late_chunk_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(_masking, "CHUNK", CHUNK)
+    monkeypatch.setattr(masking, "CHUNK", CHUNK)
     federation = WithFiles(3, 3 * CHUNK, directory=tmp_path)
     name = federation.names[0]
     federation.updates[name][CHUNK + 1] = np.nan
@@ -147,7 +147,7 @@ def test_a_site_checks_the_model_with_the_algorithm_of_the_proposal():
 
 
 def test_a_whole_round_allocates_one_vector(tmp_path, monkeypatch):
-    monkeypatch.setattr(_masking, "CHUNK", CHUNK)
+    monkeypatch.setattr(masking, "CHUNK", CHUNK)
     sizes = (10, 4_000_000, 10)
     settings = {"sizes": sizes, "clips": (_WIDE_CLIP, 1.0, _WIDE_CLIP), "wide": (0, 2)}
     federation = WithFiles(3, sum(sizes), settings=settings, directory=tmp_path)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fl.errors import ConfigError
-from fl.secagg import _wide
+from fl.secagg import wide_encoding
 from fl.secagg.errors import PolicyError, UpdateError
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import _WIDE_CLIP
@@ -57,7 +57,7 @@ def test_a_sum_does_not_show_how_its_value_was_divided_among_the_sites():
     def total(*fields):
         vectors = [np.frombuffer(bytes(4 * config.narrow_length) + n.to_bytes(12, "little"), "<u4") for n in fields]
         summed = vectors[0].copy()
-        _wide.add(config, summed, vectors[1])
+        wide_encoding.add(config, summed, vectors[1])
         return summed.tolist()
 
     assert total(2**64 - 1, 1) == total(2**63, 2**63) == total(2**64, 0)
@@ -65,7 +65,7 @@ def test_a_sum_does_not_show_how_its_value_was_divided_among_the_sites():
 
 def test_the_low_bits_of_a_large_value_hide_a_small_one():
     config = Federation(3).config(sizes=(4000,), clips=(_WIDE_CLIP,), wide=(0,))
-    encoded = _wide.encode(config, np.full(4000, 1e9, np.float32), 1.0, os.urandom)
+    encoded = wide_encoding.encode(config, np.full(4000, 1e9, np.float32), 1.0, os.urandom)
     bits = np.unpackbits(encoded.view(np.uint8), bitorder="little").reshape(-1, 96)
     assert np.abs(bits[:, :59].mean(axis=0) - 0.5).max() < 0.06  # bit 59 is worth 64, the spacing of float32 at 1e9
 

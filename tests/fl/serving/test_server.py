@@ -24,7 +24,7 @@ from fl.errors import BusyError, ConfigError
 from fl.link import certificates
 from fl.serving import server as server_module
 from fl.serving.__main__ import main, parse_arguments
-from fl.serving._credentials import read_tokens
+from fl.serving.credentials import read_tokens
 from fl.serving.settings import Settings
 from server.commands.model import model_serve
 from tests.support.artifacts import INPUTS, tabular_artifact
@@ -157,7 +157,7 @@ def test_a_port_in_use_is_named(model):
 def test_a_bad_command_line_is_refused_before_a_port_is_opened(model, tmp_path, monkeypatch, capsys, options, message):
     (tmp_path / "empty").touch()
     monkeypatch.setattr("fl.system.logs.log_records.configure", lambda: None)
-    monkeypatch.setattr("fl.system.memory.reuse_buffers", lambda: None)
+    monkeypatch.setattr("fl.system.machine.memory.reuse_buffers", lambda: None)
     monkeypatch.setattr("gc.freeze", lambda: None)
     monkeypatch.setattr(server_module, "_listen", lambda *_: pytest.fail("a port was opened"))
     assert main(options.format(model=model, folder=tmp_path).split()) == 2
@@ -418,7 +418,7 @@ def test_the_format_of_a_token_file(tmp_path, text, expected):
 
 
 def test_the_access_log_names_the_token_and_nothing_that_the_client_chose(model, tmp_path, monkeypatch):
-    monkeypatch.setattr("fl.serving._access_log.MAX_BYTES", 700)
+    monkeypatch.setattr("fl.serving.access_log.MAX_BYTES", 700)
     (tmp_path / "tokens").write_text("ehr: s3cret\nlab: other\n")
     with running(file=model, token_file=tmp_path / "tokens", access_log=tmp_path / "access") as server:
         server.http.post(INFER, json=request(), headers={"Authorization": "Bearer Meier"})

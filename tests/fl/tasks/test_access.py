@@ -17,7 +17,7 @@ from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.data.units import count_people
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.records import Records
 from fl.tasks.per_example.sums import sum_gradients
 from fl.tasks.registry.columns import columns_of
 from fl.tasks.trainer.loop import initial_arrays

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset, default_collate, random_
 import fl
 from fl.errors import FLError, TaskError
 from fl.tasks import Site
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 
 X = torch.randn(60, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

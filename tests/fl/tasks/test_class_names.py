@@ -14,7 +14,7 @@ from fl.errors import FaultError, RunError
 from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Train
 from fl.tasks import Site
-from fl.tasks.data._loading import class_names, loaders
+from fl.tasks.data.loading import class_names, loaders
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker

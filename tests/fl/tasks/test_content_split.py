@@ -16,8 +16,8 @@ from fl.data import data_warnings
 from fl.errors import FaultError, RunError, TaskError
 from fl.journal.checkpoint import model_path
 from fl.tasks import Site
-from fl.tasks._inline import groups
-from fl.tasks.data._loading import training_set
+from fl.tasks.data.loading import training_set
+from fl.tasks.inline import groups
 from simulations.world.population import Population, PopulationConfig
 
 RANDOM = np.random.default_rng(0)

@@ -18,7 +18,7 @@ from fl.errors import InputError, TaskError  # noqa: E402
 from fl.predict.compatibility import difference  # noqa: E402
 from fl.serving import drift, inference, protocol  # noqa: E402
 from fl.tasks import ServingModule, create, load_model  # noqa: E402
-from fl.tasks.builtin._site_statistics import with_site_statistics  # noqa: E402
+from fl.tasks.builtin.site_statistics import with_site_statistics  # noqa: E402
 from fl.tasks.export.torch_model import export_task  # noqa: E402
 from fl.tasks.trainer.loop import initial_arrays  # noqa: E402
 

@@ -17,11 +17,11 @@ from fl.commands import task as commands
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.tasks import Site, Task, create
-from fl.tasks._user_code import _outline
 from fl.tasks.base import overrides
-from fl.tasks.per_example._records import Records
-from fl.tasks.registry import _naming
-from fl.tasks.registry._naming import reference
+from fl.tasks.per_example.records import Records
+from fl.tasks.registry import naming
+from fl.tasks.registry.naming import reference
+from fl.tasks.user_code import outline as outline_module
 from simulations.world.population import Population, PopulationConfig
 
 X = torch.randn(60, 2, generator=torch.Generator().manual_seed(0))
@@ -179,9 +179,9 @@ def test_a_variable_is_named_and_outlined_like_a_class(module, tmp_path):
     task = create("gauges:task", {}, search_path=tmp_path)
     assert reference(task, portable=True) == ({"name": "gauges:task"}, tmp_path)
     assert (type(task).__module__, type(task).__qualname__) == ("gauges", "task")
-    _naming.check_module("gauges:task", tmp_path)
+    naming.check_module("gauges:task", tmp_path)
     source = {"gauges.py": (tmp_path / "gauges.py").read_bytes()}
-    for outline in (_outline.of_task(task), _outline.of_source("gauges:task", source)):
+    for outline in (outline_module.of_task(task), outline_module.of_source("gauges:task", source)):
         assert (outline.directions, outline.warnings) == ({"miss": "lower"}, ())
         assert "optimiser" in outline.members
         assert "learning_rate" not in outline.attributes
@@ -199,7 +199,7 @@ def test_data_in_memory_can_be_checked_but_not_sent(module, tmp_path, train, cap
     counts = re.search(r"(\d+) examples for training, (\d+) for evaluation", capsys.readouterr().out)
     assert sum(map(int, counts.groups())) == 20
     with pytest.raises(TaskError, match="in memory"):
-        _naming.check_module("gauges:task", tmp_path)
+        naming.check_module("gauges:task", tmp_path)
     with pytest.raises(TaskError, match="in memory"):
         reference(create("gauges:task", {}), portable=True)
 

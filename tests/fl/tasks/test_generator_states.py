@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fl.tasks._user_code.snapshots.walk import Snapshot
+from fl.tasks.user_code.snapshots.walk import Snapshot
 
 GENERATORS = {
     "Python": lambda: random.Random(0),

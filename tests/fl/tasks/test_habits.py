@@ -17,10 +17,10 @@ import fl
 from fl.data import data_warnings
 from fl.errors import FaultError, FLError
 from fl.tasks import Site
-from fl.tasks._user_code import seeds
 from fl.tasks.data import class_counts
-from fl.tasks.data._loading import training_set
-from fl.tasks.per_example._records import Records
+from fl.tasks.data.loading import training_set
+from fl.tasks.per_example.records import Records
+from fl.tasks.user_code import seeds
 from tests.support import habits
 from tests.support.habits import SITES, Plain, rows
 

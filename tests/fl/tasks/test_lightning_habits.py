@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from fl.errors import FLError
 from fl.tasks import Site, TrainingConfig, load_model
-from fl.tasks.trainer import _lightning, loop
+from fl.tasks.trainer import lightning_module, loop
 from tests.fl.tasks.test_habits import TEST_SETS, X, Y, inline, simulated, warned
 from tests.fl.tasks.trainer import test_own_loss as reference
 from tests.support import habits
@@ -155,4 +155,4 @@ def test_a_mean_of_batches_is_not_reported():
 def test_a_private_sum_refuses_a_hook_that_is_not_a_plain_function():
     module = type("Module", (Regression,), {"on_after_backward": classmethod(lambda _: None)})
     with pytest.raises(FLError, match="on_after_backward"):
-        _lightning.check_per_record(inline(module), module())
+        lightning_module.check_per_record(inline(module), module())

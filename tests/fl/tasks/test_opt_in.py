@@ -13,8 +13,8 @@ from fl.errors import FLError, TaskError
 from fl.protocol.operations import Initialise, Train
 from fl.protocol.tags import Tag, has_tag
 from fl.tasks import Site, TrainingConfig
-from fl.tasks._user_code import _outline
 from fl.tasks.trainer.loop import initial_arrays
+from fl.tasks.user_code import outline
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.fl.tasks.test_habits import X, Y, auroc, inline, simulated, warned
@@ -150,7 +150,7 @@ def test_privacy_refuses_both_before_any_budget_is_spent(tmp_path, protects, met
     ],
 )
 def test_the_centre_finds_the_methods_without_importing_the_task(source, methods):
-    assert _outline.of_source("own:task", {"own.py": source.encode()}).opted_in == methods
+    assert outline.of_source("own:task", {"own.py": source.encode()}).opted_in == methods
 
 
 def test_arrays_reach_both_functions_as_a_pair():

@@ -15,9 +15,9 @@ from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Train
 from fl.protocol.tags import Tag, has_tag
 from fl.tasks import Site
-from fl.tasks.data._loading import loaders, uncounted
+from fl.tasks.data.loading import loaders, uncounted
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer._first_step import OTHER_WEIGHTS
+from fl.tasks.trainer.first_step import OTHER_WEIGHTS
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
 from tests.support import training_scripts as scripts

@@ -14,12 +14,12 @@ from safetensors.torch import save_file
 from torch import nn
 
 from fl.errors import ConfigError
-from fl.flower._sent_base import SentBase
+from fl.flower.grid.sent_base import SentBase
 from fl.runfile import RunConfig
 from fl.tasks.builtin.digits import Digits
-from fl.tasks.weights import _sent_base
-from fl.tasks.weights._sent_base import archive, local
-from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights import sent_base
+from fl.tasks.weights.sent_base import archive, local
+from fl.tasks.weights.sent_base.cache import Cache
 from server import journals
 from server.actions._base_check import check_base
 from server.commands import _weights
@@ -122,7 +122,7 @@ def test_the_centre_accepts_only_an_intact_base_of_the_same_project(folder, tmp_
     home = Home(tmp_path / "centre")
     uploads = home.models / "uploads" / "xray"
     description = pack(folder, uploads)
-    config = RunConfig.from_dict({"task": {"name": "mine:Task", "base": _sent_base.reference(description.digest)}})
+    config = RunConfig.from_dict({"task": {"name": "mine:Task", "base": sent_base.reference(description.digest)}})
     check_base(home, "xray", config)
     with pytest.raises(ConfigError, match="not uploaded to the project sepsis"):
         check_base(home, "sepsis", config)
@@ -137,7 +137,7 @@ def test_the_centre_accepts_only_an_intact_base_of_the_same_project(folder, tmp_
 
 def test_an_export_uses_the_submitted_folder_only_while_it_is_unchanged(folder, tmp_path):
     with local.packed(folder) as (_, description):
-        table = {"base": _sent_base.reference(description.digest)}
+        table = {"base": sent_base.reference(description.digest)}
     assert local.with_local_base(table) == {"base": str(folder)}
     shutil.copy(folder / "config.json", folder / "chat_template.jinja")
     with pytest.raises(ConfigError, match="not on this computer"):

@@ -18,7 +18,7 @@ from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
 from fl.tasks import registry
 from fl.tasks.trainer import parameters
-from fl.tasks.weights import _weight_files
+from fl.tasks.weights import weight_files
 
 
 @pytest.fixture(autouse=True)
@@ -75,14 +75,14 @@ SAVERS = {
 def test_a_new_model_gets_exactly_the_saved_weights(file, form, capsys):
     saved = network()
     SAVERS[form](saved, file)
-    assert _weight_files.needs_conversion(file)
-    converted = _weight_files.converted(file)
+    assert weight_files.needs_conversion(file)
+    converted = weight_files.converted(file)
     loaded = network()
     parameters.set(loaded, {name: tensor.numpy() for name, tensor in safetensors.torch.load_file(converted).items()})
     for name, tensor in saved.state_dict().items():
         assert not tensor.is_floating_point() or torch.equal(loaded.state_dict()[name], tensor.float())
     assert b"private-directory" not in converted.read_bytes()
-    assert _weight_files.converted(converted) == converted
+    assert weight_files.converted(converted) == converted
     printed = capsys.readouterr().err
     assert "best.unet" in printed if form == "own key" else not printed
 
@@ -108,7 +108,7 @@ def test_other_content_is_refused_and_nothing_is_written(file, content, problem)
     else:
         torch.save(content, file)
     with pytest.raises(ConfigError, match=rf"run\.initial_model: .*weights\.pt .*{problem}"):
-        _weight_files.converted(file)
+        weight_files.converted(file)
     assert list(file.parent.iterdir()) == [file]
 
 
@@ -121,7 +121,7 @@ def test_a_function_that_a_checkpoint_names_is_not_called(file):
 
     torch.save({"model": {"w": torch.ones(1)}, "other": Call()}, file)
     allowed = set(torch.serialization.get_safe_globals())
-    assert list(safetensors.torch.load_file(_weight_files.converted(file))) == ["w"]
+    assert list(safetensors.torch.load_file(weight_files.converted(file))) == ["w"]
     assert not marker.exists()
     assert set(torch.serialization.get_safe_globals()) == allowed
 
@@ -130,7 +130,7 @@ def test_what_is_left_out_is_reported_also_from_the_cache(file, capsys):
     integers = {"steps": torch.tensor(7), "prime": torch.tensor(2**31 - 1), "position_ids": torch.arange(2)}
     torch.save({"ema": {"w": torch.zeros(1)}, "model": {"w": torch.ones(1), **integers}}, file)
     for _ in range(2):
-        assert safetensors.torch.load_file(_weight_files.converted(file)) == {"w": 1, "steps": 7}
+        assert safetensors.torch.load_file(weight_files.converted(file)) == {"w": 1, "steps": 7}
         printed = " ".join(capsys.readouterr().err.split())
         assert "the run uses model" in printed
         assert "integers above 2**24 (prime)" in printed
@@ -139,7 +139,7 @@ def test_what_is_left_out_is_reported_also_from_the_cache(file, capsys):
 def test_a_changed_file_or_a_truncated_conversion_is_converted_again(file):
     for value in (1.0, 2.0, 2.0):
         torch.save({"w": torch.tensor([value])}, file)
-        converted = _weight_files.converted(file)
+        converted = weight_files.converted(file)
         assert safetensors.torch.load_file(converted) == {"w": value}
         converted.write_bytes(converted.read_bytes()[:-1])
 
@@ -148,13 +148,13 @@ def test_a_cache_that_cannot_be_written_names_its_variable(file):
     torch.save({"w": torch.ones(1)}, file)
     file.with_name("cache").touch()
     with pytest.raises(StorageError) as caught:
-        _weight_files.converted(file)
+        weight_files.converted(file)
     assert "FEDFLEET_CACHE" in caught.value.hint
 
 
 def test_a_safetensors_file_whose_length_looks_like_a_pickle_is_none(file):
     file.write_bytes((0x280).to_bytes(8, "little") + b"{}".ljust(0x280))
-    assert not _weight_files.is_pickle(file)
+    assert not weight_files.is_pickle(file)
 
 
 @pytest.mark.parametrize("form", [dict, RunConfig.from_dict])
@@ -172,7 +172,7 @@ def test_a_simulation_starts_from_a_state_dictionary_with_the_usual_split(file, 
 def test_cache_entries_expire_90_days_after_their_last_use(file):
     def convert(value):
         torch.save({"w": torch.tensor([value])}, file)
-        return _weight_files.converted(file)
+        return weight_files.converted(file)
 
     unused, recent, reused = map(convert, (1.0, 2.0, 3.0))
     foreign = unused.with_name("mine.safetensors")
@@ -182,6 +182,6 @@ def test_cache_entries_expire_90_days_after_their_last_use(file):
     for path in (unused, recent, reused, foreign, interrupted):
         used_s = time.time() - 86_400 * (89 if path == recent else 91)
         os.utime(path, (used_s, used_s))
-    assert _weight_files.converted(file) == reused
+    assert weight_files.converted(file) == reused
     new = convert(4.0)
     assert set(new.parent.iterdir()) == {recent, reused, foreign, new}

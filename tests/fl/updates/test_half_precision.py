@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 
 from fl.arrays import ArrayFile, Layout, vector_of
 from fl.errors import ConfigError, JournalError, TaskError
-from fl.flower import files
+from fl.flower.grid import files
 from fl.journal.checkpoint import model_path
 from fl.journal.spool import UnusableError, spool
 from fl.protocol.port import Reply, Request

@@ -6,10 +6,10 @@ import pickle
 import pytest
 from starlette.responses import HTMLResponse, RedirectResponse
 
-from fl._web import refill
-from fl._web.answers import MemoryAnswers
-from fl._web.forms import Change, Form, HiddenFields, StaleFormError
 from fl.errors import InputError
+from fl.web import refill
+from fl.web.answers import MemoryAnswers
+from fl.web.forms import Change, Form, HiddenFields, StaleFormError
 from tests.support.errors import raises_error
 from tests.support.forms import form_in, forms_of
 from tests.support.html_page import Page

@@ -23,9 +23,9 @@ from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.secagg import attempt
-from fl.system._task_process import TaskProcess, described_as
-from fl.tasks._keep_loaded import run
-from fl.tasks.interface import _kept
+from fl.system.current_task.task_process import TaskProcess, described_as
+from fl.tasks.interface import loaded_parts
+from fl.tasks.keep_loaded import run
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.privacy import PrivateSite
@@ -146,7 +146,7 @@ class Sites(WorkingSites):
         state = state_after(self.journal.state.committed_rounds) if self.case.site_state else None
         kept = run.for_request("run", lambda: dataclasses.replace(worker.task))
         worker = dataclasses.replace(worker, task=kept.task, store=store, rounder=lambda _: rounder)
-        with _kept.using(kept):
+        with loaded_parts.using(kept):
             return worker.answer(request, arrays, payload, state)
 
 

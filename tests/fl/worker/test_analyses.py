@@ -18,9 +18,9 @@ from fl.data.access import DataAccess
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TooFewSitesError
 from fl.policy import fits
-from fl.policy._request import GENERAL_QUERIES
 from fl.policy.analyses import DISCLOSES
 from fl.policy.owner_policy import OPEN, OwnerPolicy
+from fl.policy.request import GENERAL_QUERIES
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import CheckData, RunQuery
 from fl.queries import Evaluation, Statistics

@@ -24,14 +24,14 @@ from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Train, _TrainBaseline
 from fl.protocol.site_state import StateRef
 from fl.tasks import Site, SiteState, Task, TrainingConfig, current_site
-from fl.tasks.interface._baseline import BaselineSection
+from fl.tasks.interface.baseline_config import BaselineSection
 from fl.tasks.interface.state import UnavailableState
-from fl.tasks.personalisation._baseline import PROGRESS
+from fl.tasks.personalisation.local_baseline import PROGRESS
 from fl.worker import state_file
-from fl.worker._update_slot import PREFIX, UPDATE
 from fl.worker.state_draft import LARGE_BYTES
 from fl.worker.state_store import ANSWER, DirectoryStore, apply_changes, run_key
 from fl.worker.state_versions import Outlook, StateVersions, overlay
+from fl.worker.update_slot import PREFIX, UPDATE
 from fl.worker.worker import Worker
 from tests.support.errors import raises_error
 from tests.support.state_pod import StatePod

@@ -5,8 +5,8 @@ import math
 
 import pytest
 
-from fl.aggregation import suspension
 from fl.aggregation.site_state import state_ref_for
+from fl.aggregation.waiting import suspension
 from fl.causes import Cause
 from fl.errors import TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
@@ -22,11 +22,11 @@ from fl.protocol.operations import (
     operation_of,
 )
 from fl.protocol.port import Failure, Reply
-from fl.report._evidence import tables
 from fl.report.condition import condition_of
+from fl.report.evidence import tables
 from fl.report.summary import summarise
-from fl.tasks._script.trainer import NO_EVALUATION
-from fl.workflows._kinds import engine_for
+from fl.tasks.script.trainer import NO_EVALUATION
+from fl.workflows.kinds import engine_for
 from tests.support import evidence
 from tests.support.rounds.simulator import SimulatedTime
 

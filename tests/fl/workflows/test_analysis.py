@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from fl.aggregation import suspension
+from fl.aggregation.waiting import suspension
 from fl.causes import Cause
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RunError, TooFewSitesError

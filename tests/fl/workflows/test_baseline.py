@@ -7,7 +7,7 @@ from sklearn.metrics import roc_auc_score
 
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
-from fl.metrics._estimates import TOO_FEW
+from fl.metrics.estimates import TOO_FEW
 from fl.metrics.pooled import FEW_SITES
 from fl.protocol.operations import _TRAIN_BASELINE, QUESTION
 from fl.runfile import RunConfig

@@ -12,8 +12,8 @@ from edge import admission
 from edge.approvals import _people, decisions, store
 from edge.runner import _cohort_holds
 from fl import disclosure
-from fl.aggregation import suspension
 from fl.aggregation.site_state import state_ref_for
+from fl.aggregation.waiting import suspension
 from fl.arrays import ArrayFile, vector_of
 from fl.errors import RefusedError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
@@ -25,7 +25,7 @@ from fl.runfile import RunConfig
 from fl.secagg.storage import load_ledger
 from fl.worker.state_store import DirectoryStore
 from fl.workflows import earlier_scaling
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from server.actions.seeds import with_drawn_seed
 from server.scheduler import scaling_offers
 from server.store.tables import Run

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from fl.arrays import ArrayFile
 from fl.journal.checkpoint import model_path
-from fl.system.digests import is_intact
+from fl.system.files.digests import is_intact
 from fl.tasks import load_model
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer import parameters

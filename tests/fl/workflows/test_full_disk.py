@@ -2,16 +2,16 @@
 
 import pytest
 
-from fl.aggregation import suspension
+from fl.aggregation.waiting import suspension
 from fl.causes import Cause
 from fl.errors import StorageError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import _live, events
+from fl.journal import events, live
 from fl.journal.event_log import Journal, load_state, read
 from fl.protocol.port import Failure
 from fl.report.summary import summarise
-from fl.system import disk
-from fl.workflows._kinds import engine_for
+from fl.system.files import disk
+from fl.workflows.kinds import engine_for
 from tests.support.rounds.secure_simulator import secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
@@ -78,7 +78,7 @@ def test_a_deadline_that_passes_while_the_centres_disk_is_full_uses_no_attempt(t
         patch.setattr(sites.sites["site-3"], "silent", True)  # the gateway cannot store its upload
         with pytest.raises(StorageError):
             serve()
-    assert _live.full_since_s(tmp_path)
+    assert live.full_since_s(tmp_path)
     state = serve()
     assert (state.status, len(state.rounds[1].opened)) == ("completed", 1)
 

@@ -8,7 +8,7 @@ from sklearn.metrics import roc_auc_score
 
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
-from fl.journal._critical_path import parts_of
+from fl.journal.critical_path import parts_of
 from fl.journal.event_log import Journal, read
 from fl.metrics import pooled, score_bins
 from fl.protocol.operations import operation_of

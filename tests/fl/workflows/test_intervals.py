@@ -7,9 +7,9 @@ from safetensors.numpy import save_file
 from scipy import special, stats
 from statsmodels.stats.proportion import proportion_confint
 
-from fl.metrics import _estimates
+from fl.metrics import estimates
 from fl.queries import Evaluation
-from fl.queries._intervals import SquaredInfluences
+from fl.queries.intervals import SquaredInfluences
 from fl.report.result import _intervals_of, margins
 from tests.support import r_references
 from tests.support.evidence import Federation
@@ -108,7 +108,7 @@ def test_a_metric_without_a_valid_interval_has_none_and_says_why(tmp_path):
     intervals = evaluate(tmp_path, metrics=["auprc", "auroc"], models=same)
     auprc = intervals.models[0]["auprc"]
     assert (auprc.lower, auprc.cause) == (None, "it is neither a mean, a ratio of sums nor the AUROC")
-    assert intervals.differences["auroc"] == _estimates.MetricEstimate(value=0.0, cause=_estimates.NO_VARIATION)
+    assert intervals.differences["auroc"] == estimates.MetricEstimate(value=0.0, cause=estimates.NO_VARIATION)
 
 
 @pytest.mark.guarantee

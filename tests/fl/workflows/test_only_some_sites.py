@@ -10,7 +10,7 @@ from fl.errors import ConfigError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.runfile import RunConfig
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
 

@@ -17,7 +17,7 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from simulations import simulate
 from simulations.engine.secure import secure_federation
 from tests.support.policies import closed

@@ -22,7 +22,7 @@ from fl.protocol import private_sum
 from fl.runfile import MeasureSection, RunConfig
 from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.records import Records
 from fl.tasks.per_example.sums import CLIP_NORM
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.trainer.parameters import load_model

@@ -37,12 +37,12 @@ from fl.tasks import Site, TrainingConfig, registry
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
 from fl.tasks.per_example import layers, sums
-from fl.tasks.per_example._metrics import sum_metrics
-from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.metrics import sum_metrics
+from fl.tasks.per_example.records import Records
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from fl.worker.privacy import PrivateSite, records_for_round
 from fl.workflows import complete_model
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from server import journals
 from tests.fl.workflows.test_private import Sites, asked, config, run
 from tests.support.policies import opened

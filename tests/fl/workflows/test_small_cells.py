@@ -12,8 +12,8 @@ from sklearn.metrics import brier_score_loss, recall_score, roc_auc_score
 from fl.errors import RunError
 from fl.journal.checkpoint import model_path
 from fl.metrics import pooled
-from fl.metrics._estimates import SMALL_MATRIX
-from fl.queries._intervals import SquaredInfluences
+from fl.metrics.estimates import SMALL_MATRIX
+from fl.queries.intervals import SquaredInfluences
 from fl.report.result import _intervals_of
 from fl.report.summary import summarise
 from fl.workflows.analytics import RESULT

@@ -14,9 +14,10 @@ from starlette.responses import JSONResponse, RedirectResponse
 
 import fl
 from fl import cli
+from fl.config import remembered_login
 from fl.link.token import decode
-from fl.system import _login, ports
-from fl.system.ports import free_port
+from fl.system.network import ports
+from fl.system.network.ports import free_port
 from server.api.revision import StateRevision
 from server.commands import _completion
 from server.registry import ca
@@ -32,7 +33,7 @@ def run(tmp_path, monkeypatch, capsys):
     """Run a command on the operator's computer, check its exit status, and return its output."""
     (tmp_path / "laptop").mkdir()
     monkeypatch.chdir(tmp_path / "laptop")
-    monkeypatch.setenv(_login.VARIABLE, str(tmp_path / "config" / "login.json"))
+    monkeypatch.setenv(remembered_login.VARIABLE, str(tmp_path / "config" / "login.json"))
 
     def call(line, stdin="", *, status=0, is_terminal=False, encoding="utf-8"):
         capsys.readouterr()
@@ -141,7 +142,7 @@ def test_a_replaced_key_or_a_control_character_in_the_draft_is_not_signed(run, c
 
 
 def test_the_remembered_token_goes_only_to_its_address_and_only_as_the_last_choice(run, centre, monkeypatch):
-    assert _login.path().stat().st_mode & 0o777 == 0o600
+    assert remembered_login.path().stat().st_mode & 0o777 == 0o600
     other = centre.url.replace("127.0.0.1", "localhost")
     centre.requests.clear()
     run(f"server login {other}", status=2)
@@ -161,34 +162,34 @@ def test_the_remembered_token_goes_only_to_its_address_and_only_as_the_last_choi
     centre.replies["GET /users"] = RedirectResponse(f"{other}/api/v1/me")
     run("server user list", status=4)
     assert centre.requests == ["GET /users"]
-    _login.path().chmod(0o644)
+    remembered_login.path().chmod(0o644)
     assert "chmod 600" in run("server user list", status=2).err
     run("server logout")
-    assert not _login.exists()
+    assert not remembered_login.exists()
 
 
 def test_a_logout_revokes_the_token_also_of_a_user_whom_a_restore_has_suspended(run, centre):
-    login = _login.path().read_text()
+    login = remembered_login.path().read_text()
     with centre.control_plane.store.write() as session:
         session.execute(update(User).values(disabled_s=1.0))
     assert "is revoked" in run("server logout").err
-    assert not _login.exists()
+    assert not remembered_login.exists()
     with centre.control_plane.store.write() as session:
         session.execute(update(User).values(disabled_s=None))
-    _login.save(_login.decode(login, "the copy"))
+    remembered_login.save(remembered_login.decode(login, "the copy"))
     assert "revoked" in run("server whoami", status=2).err
     assert "already" in run("server logout").err
-    assert not _login.exists()
+    assert not remembered_login.exists()
 
 
 def test_a_logout_that_revokes_nothing_says_so_and_keeps_the_login(run, centre):
-    login = _login.load()
-    _login.save(dataclasses.replace(login, url=f"https://127.0.0.1:{ports.free_port()}"))
+    login = remembered_login.load()
+    remembered_login.save(dataclasses.replace(login, url=f"https://127.0.0.1:{ports.free_port()}"))
     assert "is not revoked, and you are still logged in" in run("server logout", status=4).err
-    _login.path().write_text("{")
+    remembered_login.path().write_text("{")
     assert "no token was revoked" in run("server logout", status=2).err
     assert "stays valid" in run("server logout --keep-token").err
-    assert not _login.exists()
+    assert not remembered_login.exists()
     assert centre.control_plane.users.find_token(login.token)
 
 
@@ -235,7 +236,7 @@ def test_a_colleague_logs_in_with_one_file_until_disabled(run, centre):
     run("server login", run("server user token bob --login").out)
     shown = run("server whoami --json").out
     assert json.loads(shown).items() >= {"user": "bob", "role": "viewer", "url": centre.url}.items()
-    assert _login.load().token not in shown
+    assert remembered_login.load().token not in shown
     assert "requires operator" in run("server site invite berlin", status=2).err
     centre.control_plane.users.disable_user(control_planes.OPERATOR, "bob")
     assert "fl server user token bob --login" in run("run list", status=2).err
@@ -248,12 +249,12 @@ def test_a_login_verifies_an_ingress_or_an_address_that_the_certificate_lacks(ru
     ingress = centre.serve(other_ca, tmp_path / "ingress")
     centre.requests.clear()
     assert "--ca FILE" in run(f"server login {ingress}", centre.login, status=4).err
-    assert (centre.requests, _login.load().url) == ([], centre.url)
+    assert (centre.requests, remembered_login.load().url) == ([], centre.url)
     run(f"server login {ingress} --ca {tmp_path}/ingress/authorities.pem", centre.login)
-    assert _login.load().ca == other_ca.bundle().decode()
+    assert remembered_login.load().ca == other_ca.bundle().decode()
     monkeypatch.setenv("SSL_CERT_FILE", f"{tmp_path}/ingress/authorities.pem")
     run(f"server login {ingress}", centre.login)
-    assert _login.load().ca == ""
+    assert remembered_login.load().ca == ""
     monkeypatch.setattr(ca, "LOOPBACK_HOSTS", ())
     run(f"server login {centre.serve(centre.registrar.ca, tmp_path / 'unnamed')}", centre.login)
     assert json.loads(run("server whoami --json").out)["tls_name"] == "gateway.fedfleet"
@@ -268,14 +269,14 @@ def test_a_login_waits_for_the_centre_and_adopts_the_successor_of_its_ca(run, ce
     centre.replies["GET /me"] = unavailable_once
     centre.registrar.ca.rotate(overlap_days=7)
     assert "trying again" in run("server login").err
-    assert _login.load().ca.count("BEGIN CERTIFICATE") == 2
+    assert remembered_login.load().ca.count("BEGIN CERTIFICATE") == 2
 
 
 @pytest.mark.extended
 def test_a_login_is_read_as_windows_saves_it_and_mistakes_get_a_hint(run, centre, monkeypatch):
     for encoding in ("utf-8-sig", "utf-16"):
         run(f"server login {centre.url}", centre.login.replace("\n", "\r\n"), encoding=encoding)
-    assert "is a file" in run(f"server login {_login.path()}", status=2).err
+    assert "is a file" in run(f"server login {remembered_login.path()}", status=2).err
     assert "8444" in run(f"server login https://127.0.0.1:{free_port()} --timeout 0", centre.login, status=4).err
     monkeypatch.setenv("FEDFLEET_HOME", "elsewhere")
     assert "using .fedfleet/server" in run("server site list", status=2).err
@@ -287,5 +288,5 @@ def test_bad_input_is_refused_without_quoting_a_secret(run):
     for text in ("", "[]", "fl_secret\nmore", '{"format": "fl-login/v2", "token": "fl_secret"}'):
         assert "secret" not in run("server login https://localhost", text, status=2).err
     with pytest.raises(fl.errors.ConfigError):
-        _login.check_url("http://fl.example.org")
-    assert not _login.exists()
+        remembered_login.check_url("http://fl.example.org")
+    assert not remembered_login.exists()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from fl.config import plugins
-from fl.config._project.section import CodeSection
 from fl.errors import ConfigError
+from fl.projects import plugins
+from fl.projects.section import CodeSection
 from server.commands._code import report
 from tests.support.task_projects import write
 

@@ -16,8 +16,8 @@ import server.local
 from fl import cli
 from fl.errors import BusyError, ProcessError, UnreachableError
 from fl.journal.event_log import load_state
-from fl.runfile import RunConfig, _tables
-from fl.system.processes import Group, Restart
+from fl.runfile import RunConfig, raw_tables
+from fl.system.processes.supervision import Group, Restart
 from fl.tasks.base import Site
 from server.commands import run
 from server.local import shards
@@ -79,9 +79,9 @@ def test_simulation_tables_are_noted_and_leave_the_configuration_unchanged(fl, t
 def test_an_override_means_the_same_as_in_a_simulation(file, option):
     needs_more = "[privacy]" in file and option.startswith("training.")
     options = [option, "strategy.name=fedavg", "privacy.clip=0.5"] if needs_more else [option]
-    tables, changes = tomllib.loads(file), _tables.settings(options)
+    tables, changes = tomllib.loads(file), raw_tables.settings(options)
     assert (
-        RunConfig.from_dict(_tables.overridden(RunConfig, tables, changes))
+        RunConfig.from_dict(raw_tables.overridden(RunConfig, tables, changes))
         == Scenario.from_dict(tables).changed(changes).config
     )
     assert tables == tomllib.loads(file)

@@ -16,14 +16,14 @@ from sqlalchemy import select
 from typer.testing import CliRunner
 
 from fl import cli
-from fl.config import uploads
 from fl.errors import AliasMovedError, ConfigError, InputError, RefusedError, RunError
 from fl.flower.apps.uploaded import is_uploaded
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
 from fl.link.report import OfferedDataset
+from fl.projects import uploads
 from fl.runfile import RunConfig
-from fl.system import confinement
+from fl.system.confinement import centre_confinement
 from fl.workflows.confined import GRANTS_FILE, load_grants, load_secagg_directory
 from server import web
 from server.client import Client, RunState
@@ -390,7 +390,7 @@ def test_without_confinement_evaluation_at_the_centre_is_refused_at_submission_a
     command = "run start custom.toml --detach --set evaluation.centre_every=1"
     centre.fl("bob", command)
     journal = centre.home.runs / centre.newest().row.name
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: 1)
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: 1)
     with pytest.raises(ConfigError, match=r"refuses uploaded tasks with .*Landlock ABI 2 .* has ABI 1") as refusal:
         centre.fl("bob", command)
     assert "set evaluation.centre_every = 0" in refusal.value.hint
@@ -400,7 +400,7 @@ def test_without_confinement_evaluation_at_the_centre_is_refused_at_submission_a
 
 @needs_confinement
 def test_apps_and_evaluation_at_the_centre_are_accepted_with_the_landlock_of_debian_12(centre, monkeypatch):
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: 2)
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: 2)
     app = upload_app(centre)
     centre.fl("bob", "run start custom.toml --detach --set evaluation.centre_every=1")
     for accepted in (app, centre.newest()):
@@ -411,7 +411,7 @@ def test_apps_and_evaluation_at_the_centre_are_accepted_with_the_landlock_of_deb
 
 @pytest.mark.parametrize("abi", [0, 1])
 def test_a_task_that_only_the_sites_run_is_accepted_resumed_and_evaluated_on_any_kernel(centre, monkeypatch, abi):
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: abi)
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: abi)
     name = upload(centre)
     centre.client("bob").change_run(name, "stop")
     centre.fl("bob", f"run resume {name} --detach")
@@ -485,7 +485,7 @@ def test_an_uploaded_app_needs_the_permission_to_resume_and_confinement_at_each_
     centre.fl("local", "server user revoke bob submit-code")
     with pytest.raises(RefusedError, match="bob does not have the permission"):
         centre.fl("bob", f"run resume {name} --detach")
-    monkeypatch.setattr(confinement, "landlock_abi", lambda: 1)
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: 1)
     with pytest.raises(ConfigError, match="refuses uploaded apps"):
         upload_app(centre)
     with pytest.raises(ConfigError, match="refuses uploaded apps"):

@@ -10,7 +10,7 @@ from flwr.proto.transport_pb2 import Scalar
 
 from fl.errors import FLError, InputError, UnreachableError
 from fl.flower.wire.control import Control
-from fl.system import ports
+from fl.system.network import ports
 from server.flower import certificates
 from server.processes import superlink
 

@@ -11,7 +11,7 @@ import pytest
 
 from fl.flower.wire import fleet, messages
 from fl.link import link_pb2 as link
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 from server.gateway import leases
 from server.gateway.direct import router
 from tests.support.gateway.direct import WAIT_S, DirectCentre, delivered, digest_of, id_of, reply_to, settled

@@ -11,7 +11,7 @@ import pytest
 
 from fl.arrays import ArrayFile, Layout, write_arrays
 from fl.errors import RefusedError, StorageError
-from fl.flower.files import ServerBlobStore
+from fl.flower.grid.files import ServerBlobStore
 from fl.flower.wire.messages import with_file
 from fl.link import files as growing
 from fl.link import link_pb2 as link
@@ -103,7 +103,7 @@ def test_an_unrequested_or_oversized_upload_is_refused(files, asked, content, wo
 
 
 def test_an_upload_overwrites_an_update_that_the_serverapp_has_recycled(files, tmp_path, monkeypatch):
-    for module in ("fl.flower.files", "server.gateway.files"):
+    for module in ("fl.flower.grid.files", "server.gateway.files"):
         monkeypatch.setattr(f"{module}.MIN_SPARE_BYTES", 100)
     model, store = tmp_path / "model", ServerBlobStore()
     digest = write_arrays(model, Layout((("w", (1,)),)), [np.zeros(1, np.float32)])

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from sqlalchemy import select
 
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc

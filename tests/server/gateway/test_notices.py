@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from fl.flower.gateway_client import GatewayClient
-from fl.system.portable import socket_name
+from fl.flower.grid.gateway_client import GatewayClient
+from fl.system.machine.portable import socket_name
 from server.gateway.notices import Notices
 from tests.support.waiting import wait_until
 

@@ -9,10 +9,10 @@ import stat
 import httpx
 import pytest
 
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.link.identity import GATEWAY_NAME
-from fl.system import ports
-from fl.system.processes import Group
+from fl.system.network import ports
+from fl.system.processes.supervision import Group
 from server.home import Home
 from server.processes import supervisor
 from server.processes.gateway import GATEWAY, is_ready

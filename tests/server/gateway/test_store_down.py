@@ -9,7 +9,7 @@ import grpc
 import httpx
 import pytest
 
-from fl.system import ports
+from fl.system.network import ports
 from server.gateway import process, store_access
 from server.store import postgres as driver
 from server.store.backends import VARIABLE

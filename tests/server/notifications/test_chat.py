@@ -8,10 +8,10 @@ import traceback
 import pytest
 
 from fl import cli
-from fl._notify import chat, webhook
-from fl._notify.messages import Message
 from fl.config import load
 from fl.errors import ConfigError, FLError
+from fl.notify import chat, webhook
+from fl.notify.messages import Message
 from server.settings.notify import WebhookConfig
 from tests.support import members
 from tests.support.post import SECRET, Webhook, secret_file

@@ -194,7 +194,7 @@ def test_a_hanging_webhook_blocks_neither_the_scheduler_nor_email(play, tmp_path
         hang(connection)
 
     with speaking(hang_and_say) as hanging, mail_server() as (address, mails):
-        monkeypatch.setattr("fl._notify.webhook.TIMEOUT_S", 1.0)
+        monkeypatch.setattr("fl.notify.webhook.TIMEOUT_S", 1.0)
         it = notifier(play, to_webhook(tmp_path, f"http://{hanging}"), to_mailbox(address))
         running = threading.Thread(target=it.run, args=(ended,))
         running.start()

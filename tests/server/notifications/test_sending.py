@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
-from fl._notify import email, webhook
-from fl._notify.errors import DeliveryRejectedError
-from fl._notify.messages import Message
 from fl.errors import ConfigError, UnreachableError
+from fl.notify import email, webhook
+from fl.notify.errors import DeliveryRejectedError
+from fl.notify.messages import Message
 from server.settings.notify import EmailConfig, WebhookConfig
 from tests.support.pages import ROOT
 from tests.support.post import (
@@ -243,7 +243,7 @@ def test_an_accepted_email_counts_even_if_the_server_replies_twice(mail):
 
 
 def test_a_runs_text_cannot_inject_email_headers(mail):
-    from fl._notify.messages import one_line
+    from fl.notify.messages import one_line
 
     summary = one_line("run a failed:\r\nBcc: all@example.org\r\n\r\n<b>\u202eé 機</b>")
     message = Message(id="a", kind="run.failed", subject="a", at_s=0, summary=summary, action="")

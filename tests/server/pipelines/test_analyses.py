@@ -5,7 +5,7 @@ import pytest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
-from fl.system.digests import is_intact
+from fl.system.files.digests import is_intact
 from server import backup
 from server.commands.model import model_card
 from server.home import Home

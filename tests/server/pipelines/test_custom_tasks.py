@@ -13,9 +13,9 @@ import torch
 from sqlalchemy import select
 
 import fl
-from fl.config import plugins, uploads
 from fl.errors import BusyError, ConfigError, RefusedError, RunError, TaskError, UnreachableError
 from fl.flower import signing
+from fl.projects import plugins, uploads
 from fl.runfile import RunConfig
 from server import backup
 from server.actions import Actions

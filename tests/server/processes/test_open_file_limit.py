@@ -1,7 +1,7 @@
 import resource
 import subprocess
 
-from fl.system import portable
+from fl.system.machine import portable
 
 
 def test_the_centres_processes_may_open_as_many_files_as_the_hard_limit_allows():

@@ -3,7 +3,7 @@
 import pytest
 
 from fl.errors import ConfigError
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 from server.flower.certificates import Files
 from server.processes import superlink
 

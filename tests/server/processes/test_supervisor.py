@@ -7,7 +7,7 @@ import signal
 import sqlite3
 
 from fl.flower.wire.names import TABLES
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 from server.processes import superlink, supervisor
 from server.store import backends, database
 

@@ -12,7 +12,7 @@ from edge.home import Home
 from edge.link import process
 from fl.errors import StorageError
 from fl.link import marks
-from fl.system import ports
+from fl.system.network import ports
 from server.registry.join_tokens import invite, reinvite
 from server.registry.sites import Registry
 from server.store import Store

@@ -12,11 +12,11 @@ from sqlalchemy import event, func, make_url, select
 
 from fl import cli
 from fl.aggregation.data_checks import Lineage
-from fl.config import uploads
 from fl.errors import BusyError, ConfigError
 from fl.journal.checkpoint import model_path
-from fl.system.disk import size_bytes
+from fl.projects import uploads
 from fl.system.files import Lock
+from fl.system.files.disk import size_bytes
 from server import backup
 from server.client import Client
 from server.commands import retention as commands

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from fl.errors import InputError, StorageError
-from fl.journal import _live
+from fl.journal import live
 from fl.system.files import storage_error
 from server.scheduler.loop import MAX_CRASHES
 from server.views.run.runs import run_row
@@ -76,7 +76,7 @@ def test_failed_writes_on_a_disk_with_too_little_space_are_not_crashes_but_time_
     name, app = started(play)
     failures = 0
     while play.run(name).state != "failed":
-        with pytest.raises(StorageError), _live.marking_full(app.journal.directory):
+        with pytest.raises(StorageError), live.marking_full(app.journal.directory):
             raise storage_error(app.journal.directory, cause := OSError(errno.ENOSPC, "No space")) from cause
         app.die()
         play.tick()

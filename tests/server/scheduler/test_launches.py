@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from fl.system import fork_server, processes
 from fl.system.logs import log_records
+from fl.system.processes import fork_server, supervision
 from server.processes import superlink
 from server.scheduler.loop import MAX_CRASHES
 from tests.support.app_runs import open_play, submit, without_journal
@@ -28,7 +28,7 @@ def fail_to_launch(home):
     env = {name: value for name, value in os.environ.items() if name != fork_server.SOCKET_ENV_VAR}
     env |= {"PYTHONPATH": str(path), log_records.SERVERAPP_LOG_ENV_VAR: str(home.superlink / "serverapp.log")}
     launcher = superlink._write_launcher(home.superlink, "flwr-serverapp")
-    assert subprocess.run(processes.script(launcher), env=env, capture_output=True, check=False).returncode == 1
+    assert subprocess.run(supervision.script(launcher), env=env, capture_output=True, check=False).returncode == 1
 
 
 def tick(play):

@@ -6,7 +6,7 @@ import types
 
 import pytest
 
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal.event_log import load_state
 from fl.runfile import RoundConfig
 from server.actions import Actions

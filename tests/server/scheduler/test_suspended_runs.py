@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from sqlalchemy import select, update
 
-from fl.aggregation.suspension import SuspendedError, Suspender, WindowWait
+from fl.aggregation.waiting.suspension import SuspendedError, Suspender, WindowWait
 from fl.causes import Cause
 from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
@@ -19,7 +19,7 @@ from fl.report.condition import remedy
 from fl.report.facts.gather import gather
 from fl.report.summary import RunSummary
 from fl.runfile import RunConfig
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from server import backup
 from server.actions import Actions, recovery
 from server.home import Home
@@ -29,7 +29,7 @@ from server.store import site_revisions
 from server.store.tables import Run, Site, Use
 from server.views.health import status
 from server.views.run import queue, runs
-from tests.fl.aggregation.test_hours import HOUR_S, NIGHT, NOON_S, allows, at_noon, when
+from tests.fl.aggregation.waiting.test_hours import HOUR_S, NIGHT, NOON_S, allows, at_noon, when
 from tests.fl.workflows.test_training import happened
 from tests.support import app_runs, control_planes, members
 from tests.support.play import ADA, Play

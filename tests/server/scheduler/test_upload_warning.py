@@ -14,7 +14,7 @@ pytestmark = [needs_confinement, pytest.mark.extended]
 
 CONTROL_PLANE = """
 import runpy
-from fl.system import confinement
+from fl.system.confinement import centre_confinement as confinement
 confinement.landlock_abi = lambda: {abi}
 runpy.run_module("server.control_plane", run_name="__main__")
 """

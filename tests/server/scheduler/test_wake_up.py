@@ -2,7 +2,7 @@
 
 import pytest
 
-from fl.flower.gateway_client import GatewayClient
+from fl.flower.grid.gateway_client import GatewayClient
 from fl.link.report import SiteReport
 from server.gateway.direct import router
 from tests.server.scheduler.test_suspended_runs import Fleet

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from fl.errors import BusyError, ConfigError, StorageError
-from fl.system import ports
 from fl.system.files import Lock
+from fl.system.network import ports
 from server import backup
 from server._revision import revision_lock
 from server.home import Home

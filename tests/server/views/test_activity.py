@@ -10,10 +10,10 @@ import time
 import pytest
 from sqlalchemy import select, update
 
-from fl.journal import _live, events
+from fl.journal import events, live
 from fl.journal.event_log import Clock, Journal
-from fl.protocol._activity import State
-from fl.system import _assigned_gpu
+from fl.protocol.activity import State
+from fl.system.gpu import assigned_gpu
 from server import _activity, web
 from server.client import Client
 from server.commands.run import _activity as terminal
@@ -180,8 +180,8 @@ def secure_round(centre):
     centre.record(1500, abandoned(2), opened(2, 2))
     centre.record(1200, events.StageClosed(round=2, attempt=2, stage="advertise", sites=SITES))
     centre.record(1000, events.StageClosed(round=2, attempt=2, stage="share", sites=SITES))
-    stage = _live.OpenStage(round=2, attempt=2, stage="mask", answered=1, waiting=["berlin", "lyon"])
-    _live.save_stage(centre.journal.directory, stage)
+    stage = live.OpenStage(round=2, attempt=2, stage="mask", answered=1, waiting=["berlin", "lyon"])
+    live.save_stage(centre.journal.directory, stage)
     times = {"submitted_s": centre.now_s - 1000, "started_s": centre.now_s - 810}
     centre.report(*(centre.request(site, "working", 700, stage="mask", **times) for site in stage.waiting))
 
@@ -200,7 +200,7 @@ def test_a_secure_round_shows_its_attempts_and_stages_and_estimates_from_each_si
     assert "<td>0 B</td>" not in page.partition('class="timeline"')[2].partition("</table>")[0]
 
 
-@pytest.mark.parametrize("warning", _assigned_gpu.WARNINGS)
+@pytest.mark.parametrize("warning", assigned_gpu.WARNINGS)
 def test_the_next_step_for_an_unusable_gpu_is_a_test_of_the_gpu(make, warning):
     centre = make()
     centre.record(9500, events.DataChecked(site="oslo", warnings=(warning,)))

@@ -17,7 +17,7 @@ from sqlalchemy import select, update
 
 from fl.config import load
 from fl.errors import RunError
-from fl.journal import _live, events
+from fl.journal import events, live
 from fl.journal.event_log import Journal
 from fl.report.condition import LEVELS
 from fl.report.facts.gather import gather
@@ -150,7 +150,7 @@ def client(tmp_path_factory):
                 )
                 columns["wait"] = StoredWait(cause=case.wait, sites=("oslo",), num_sites=1, **times).to_json()
             if condition == "waiting_for_space":
-                _live.mark_full(journal.directory, now_s - 600)
+                live.mark_full(journal.directory, now_s - 600)
             if case.state != "running":
                 journal.close()
             add_run(

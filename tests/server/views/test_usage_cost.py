@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from fl.report._cost import Usage
+from fl.report.costing import Usage
 from fl.report.facts.gather import gather
 from fl.report.prices import GIB, Prices
 from fl.report.render.view import tiles

@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import update
 
-from fl.system import ports
+from fl.system.network import ports
 from server import web
 from server.settings.access import OidcConfig
 from server.store.tables import WebSession

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 from sqlalchemy import update
 
-from fl._web.layout import when
+from fl.web.layout import when
 from server import web
 from server.store.tables import Metric, Run, Site
 from tests.server.web.test_every_form import Dashboard

@@ -10,7 +10,7 @@ from sqlalchemy import update
 
 from fl.causes import Cause
 from fl.journal.event_log import load_state
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.protocol.port import Failure
 from fl.report.advice import concerns
 from fl.report.facts.gather import gather

@@ -10,9 +10,9 @@ import pytest
 
 from fl import cli
 from fl.errors import ConfigError
-from fl.report.analysis import AnalysisResult, _labels, analysis_charts, analysis_tables
+from fl.report.analysis import AnalysisResult, analysis_charts, analysis_tables, labels
 from fl.report.export import _analysis_files
-from fl.report.render import _figures, page
+from fl.report.render import figures, page
 from fl.runfile import RunConfig
 from server import web
 from server.client import Client
@@ -175,7 +175,7 @@ def test_hostile_labels_stay_text(centre):
     found = centre.result.data | {"labels": {"columns": columns, "levels": {"sex": {"f": HOSTILE[4]}}}}
     html = page._render("paper_page.html", name="trial", found=found)
     assert ("<img" in html, "<script>alert" in html, "\x1b" in str(AnalysisResult(found))) == (False, False, False)
-    assert HOSTILE[0] in texts(_figures.draw(_labels.labelled(_labels.parts(found)["model"]), "subgroups", "svg"))
+    assert HOSTILE[0] in texts(figures.draw(labels.labelled(labels.parts(found)["model"]), "subgroups", "svg"))
     rows = [row for _, make in _analysis_files(found)["csv"] for row in csv.reader(make(None).splitlines())]
     assert not [cell for row in rows for cell in row if cell.strip().startswith(("=", "@"))]
 
@@ -192,12 +192,12 @@ def test_hostile_labels_stay_text(centre):
     ],
 )
 def test_a_term_is_labelled_from_its_columns(term, label):
-    assert _labels.Names({"labels": RUN["labels"], "task": {"formula": term}}).term(term) == label
+    assert labels.Names({"labels": RUN["labels"], "task": {"formula": term}}).term(term) == label
 
 
 def test_groups_with_one_label_are_not_merged(centre):
     found = centre.result.parts["curves"].data | {"labels": {"levels": {"treated": {"0": "1"}}}}
-    assert list(analysis_charts.survival_groups(_labels.labelled(found))[0]) == ["1", "1 [1]"]
+    assert list(analysis_charts.survival_groups(labels.labelled(found))[0]) == ["1", "1 [1]"]
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from fl.system.portable import cpu_count
+from fl.system.machine.portable import cpu_count
 from fl.tasks import Task
 
 CALLS = []

@@ -9,8 +9,8 @@ import threading
 import numpy as np
 import pytest
 
-from fl.tasks._script import kept
-from fl.tasks._script.command import Launch
+from fl.tasks.script import loaded_script
+from fl.tasks.script.command import Launch
 from simulations.engine.script_gpus import VARIABLE, GpuPlaces
 from tests.simulations.test_script import final_model, project
 from tests.support import standin_gpu
@@ -67,13 +67,13 @@ def launch_in(directory, ranks=None, **variables):
 
 @pytest.mark.parametrize(("ranks", "expected"), [(None, "a"), (1, "a"), (2, "a,b"), (5, "a,b,c"), (0, "a,b,c")])
 def test_each_rank_of_torchrun_has_a_gpu(tmp_path, ranks, expected):
-    places = GpuPlaces("abc", 1, kept.Processes(8))
+    places = GpuPlaces("abc", 1, loaded_script.Processes(8))
     with places.request(tmp_path):
         assert places.assign(launch_in(tmp_path, ranks)).variables == {VARIABLE: expected}
 
 
 def test_a_script_that_selects_its_own_gpu_keeps_it_and_others_wait_for_its_request(tmp_path):
-    places = GpuPlaces("ab", 1, kept.Processes(8))
+    places = GpuPlaces("ab", 1, loaded_script.Processes(8))
     assigned = []
 
     def other_site():

@@ -10,7 +10,7 @@ import yaml
 
 from edge.fleet import distros, tools
 from edge.fleet.config import Fleet
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.acceptance import host, tutorial, verdicts
 from tests.support.acceptance.report import NotApplicable, StepError
 from tests.support.acceptance.shell import Shell

@@ -8,7 +8,8 @@ import subprocess
 import httpx
 import yaml
 
-from fl.system import ports, processes
+from fl.system.network import ports
+from fl.system.processes import supervision
 from tests.support import identity_provider as idp
 from tests.support.cluster.kube import INNER, OUTER, ROOT, STATE
 from tests.support.cluster.sites import by_digest, helm
@@ -185,7 +186,7 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         """Start a command of ``fl`` against this centre, with its output in a file."""
         with log.open("wb") as out:
             return subprocess.Popen(
-                [processes.program("fl"), *map(str, words), *self.asked],
+                [supervision.program("fl"), *map(str, words), *self.asked],
                 stdout=out, stderr=out, env={**os.environ, "NO_COLOR": "1"},
             )  # fmt: skip
 

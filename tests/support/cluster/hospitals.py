@@ -18,8 +18,9 @@ import psutil
 import yaml
 
 from fl import __version__
-from fl.system import ports, processes
 from fl.system.files import write_atomic
+from fl.system.network import ports
+from fl.system.processes import supervision
 from helm.tools import program
 from tests.support.cluster.built import TESTED
 from tests.support.cluster.centre import USER
@@ -164,7 +165,7 @@ class Hospitals:
     def start_fl(self, log, *words):
         """Start a command of ``fl`` there. Without a shell, it can use the fork servers."""
         if words[0] != "fleet":
-            return self._start([processes.program("fl"), *words], log)
+            return self._start([supervision.program("fl"), *words], log)
         servers = dataclasses.asdict(forks.Popen.servers)
         return self._start([sys.executable, "-c", FLEET.format(root=str(ROOT), servers=servers), *words], log)
 

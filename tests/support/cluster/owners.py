@@ -10,7 +10,8 @@ import tomllib
 
 import tomli_w
 
-from fl.system import ports, processes
+from fl.system.network import ports
+from fl.system.processes import supervision
 from tests.support import post
 from tests.support.cluster.kube import INNER, OUTER, ROOT, STATE
 from tests.support.cluster.sites import helm
@@ -20,7 +21,7 @@ CONSOLE_NODE_PORT = 30861
 
 def fl(*words, stdin=None):
     """Return the output of a command on this machine."""
-    argv = [processes.program("fl"), *map(str, words)]
+    argv = [supervision.program("fl"), *map(str, words)]
     done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, f"{words}\n{done.stdout}{done.stderr}"
     return done.stdout
@@ -82,15 +83,15 @@ class HostSite(OwnedSite):
         }
         (home / "site.toml").write_text(tomli_w.dumps(settings))
 
-        group = processes.Group()
+        group = supervision.Group()
         self.callback(self._print_logs)
         self.callback(group.close)
-        argv = [processes.program("fl"), "site", "run", "--home", str(home)]
+        argv = [supervision.program("fl"), "site", "run", "--home", str(home)]
         group.start("site", argv, env=os.environ, log=self.directory / "site.log")
 
     def _print_logs(self):
         for log in self.directory.rglob("*.log"):
-            print(f"--- {log}\n{processes.last_lines(log, 15)}")
+            print(f"--- {log}\n{supervision.last_lines(log, 15)}")
 
 
 class ChartSite(OwnedSite):

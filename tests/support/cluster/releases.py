@@ -10,7 +10,7 @@ import subprocess
 
 import yaml
 
-from fl.system import processes
+from fl.system.processes import supervision
 from helm import tools
 from tests.support.cluster import k3s_addons
 from tests.support.cluster.built import image
@@ -46,7 +46,7 @@ class Laptop:
 
     def fl(self, *words, **options):
         """Return the output of a command."""
-        return _run([processes.program("fl"), *words], cwd=self.directory, env=self._environment, **options).stdout
+        return _run([supervision.program("fl"), *words], cwd=self.directory, env=self._environment, **options).stdout
 
 
 class Release:

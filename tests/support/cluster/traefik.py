@@ -7,7 +7,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from fl.system import ports
+from fl.system.network import ports
 from tests.support.cluster.kube import CACHE, KUBECONFIG
 
 VERSION = re.search(r"TRAEFIK_VERSION=(\S+)", Path(__file__).with_name("settings.sh").read_text())[1]

@@ -20,8 +20,8 @@ from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol.handshake import REVISION
-from fl.system import ports
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
+from fl.system.network import ports
 from server.flower import certificates
 from server.settings.gateway import GatewayConfig
 from tests.support.centre import Authority, Registry, RunningGateway, channel, make_site

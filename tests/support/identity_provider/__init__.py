@@ -13,7 +13,7 @@ from pathlib import Path
 
 from joserfc.jwk import ECKey
 
-from fl.system import ports
+from fl.system.network import ports
 
 HERE = Path(__file__).parent
 CLIENT, SECRET = "fedfleet", "a secret: with odd/characters"

@@ -8,8 +8,8 @@ from flwr.proto import message_pb2
 from fl.errors import RefusedError
 from fl.flower.wire import metadata
 from fl.flower.wire.messages import with_file
-from fl.link import _stripes
 from fl.link import link_pb2 as link
+from fl.link import stripes
 from server.gateway import files
 from server.gateway.counters import Counters
 from server.gateway.direct.mailboxes import DirectMessage
@@ -30,7 +30,7 @@ class FileCentre(FleetCentre):
         self.counters = Counters()
         self.files = files.Files(GatewayConfig(), directory, self.counters)
         self.node = Node("site-1", NODE_ID, b"")
-        self.uploads = _stripes.Uploads()
+        self.uploads = stripes.Uploads()
 
     def model_message(self, content, up_bytes=0, deadline_s=None, **fields):
         """Return a new message with an attached model, which the node may download. ``fields`` replace its metadata."""

@@ -10,7 +10,7 @@ from edge.home import Home
 from edge.link import process
 from fl.link import report
 from fl.serving import signing
-from fl.system import ports
+from fl.system.network import ports
 from server.flower import certificates
 from server.gateway.files import Files
 from server.registry.join_tokens import invite

@@ -7,7 +7,7 @@ import sys
 import time
 
 from fl.errors import UnreachableError
-from fl.system.processes import Restart
+from fl.system.processes.supervision import Restart
 from tests.support.gateway.runs import submit
 from tests.support.policies import OPEN
 from tests.support.up import processes_of_site

@@ -23,7 +23,7 @@ from edge.link import process
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.certificates import private_pem
 from fl.link.chunks import PieceInterceptor
-from fl.system import ports
+from fl.system.network import ports
 from tests.support import centre as real
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, until
 from tests.support.policies import OPEN

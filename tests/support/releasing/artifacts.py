@@ -11,7 +11,7 @@ from pathlib import Path
 
 from edge.fleet._images.recipe import BUILD_FILES, PACKAGES
 from fl import __version__
-from fl.config import _charts
+from fl.config import charts
 from helm import tools
 from tests.support.installed import build_distributions
 from tests.support.pages import ROOT
@@ -78,8 +78,8 @@ def _build_charts(out):
     except tools.NoHelmError as err:
         raise ReleaseError(f"{err}; install Helm") from None
     for chart in CHARTS:
-        archive = _charts.package(chart, out)
-        values = _charts.directory(chart) / "ci/every-option.yaml"
+        archive = charts.package(chart, out)
+        values = charts.directory(chart) / "ci/every-option.yaml"
         done = subprocess.run([helm, "template", archive, "--values", values], capture_output=True, text=True)
         if done.returncode:
             cause = " ".join(done.stderr.split())

@@ -11,7 +11,7 @@ from fl.journal.event_log import EVENTS, Journal
 from fl.protocol.operations import ANALYSIS, RunQuery, operation_of
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from simulations.engine.secure import secure_federation
 from simulations.world.clock import VirtualTime
 from tests.support.rounds.hospitals import answer, write_tables

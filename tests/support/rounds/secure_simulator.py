@@ -25,7 +25,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.local import LocalUpdate
 from fl.worker.secagg import SecureSite, answer_securely
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from simulations.engine.secure import secure_federation
 from tests.support.rounds.simulator import SimulatedSite, SimulatedTime, SiteSimulator, run_config
 

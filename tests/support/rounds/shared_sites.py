@@ -12,10 +12,10 @@ import threading
 from fl.errors import RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Clock, Journal
-from fl.protocol._activity import State
+from fl.protocol.activity import State
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Failure, Reply
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from server.gateway.direct._turns import Turns
 from tests.support.rounds.secure_simulator import secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator

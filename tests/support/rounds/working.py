@@ -11,7 +11,7 @@ from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.registry.comparison import with_overrides
 from fl.worker.worker import Worker
-from fl.workflows._kinds import engine_for
+from fl.workflows.kinds import engine_for
 from simulations.engine.secure import secure_federation
 
 

@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 from tests.support.soak import schedule
 from tests.support.suite import forks
 

@@ -12,9 +12,9 @@ import tomllib
 import psutil
 import tomli_w
 
-from fl.system import ports
 from fl.system.files import write_atomic
-from fl.system.processes import Restart, python
+from fl.system.network import ports
+from fl.system.processes.supervision import Restart, python
 from tests.support.link.wires import Line
 from tests.support.postgres import PostgresServer
 from tests.support.real_centre import READY_S, RealCentre

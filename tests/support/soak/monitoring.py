@@ -9,8 +9,8 @@ import httpx
 import yaml
 
 import server.monitoring
-from fl.system import ports
-from fl.system.processes import Group, program
+from fl.system.network import ports
+from fl.system.processes.supervision import Group, program
 from tests.support.soak.schedule import CENTRE
 from tests.support.soak.workloads import events_of, final_events
 from tests.support.waiting import wait_until

@@ -1,11 +1,11 @@
 """Start fedfleet's programs as forks of a process that has already imported their modules.
 
 Imports are most of a federation's CPU time. ``install`` replaces ``subprocess.Popen``, in the tests and in every forked
-program. A command that ``PROGRAMS`` lists is forked from ``fl.system.fork_server``; any other starts as usual. A fork
-has its own PID, command line, environment, streams, limits, process group and exit status, and receives real signals.
-It differs from a cold start in five ways: its modules are loaded, its parent is not the caller, it shares its hash seed
-with other forks, it counts the seeds of runs instead of drawing them, and it does not free its objects at exit. A test
-that depends on one of these has the marker ``cold``.
+program. A command that ``PROGRAMS`` lists is forked from ``fl.system.processes.fork_server``; any other starts as
+usual. A fork has its own PID, command line, environment, streams, limits, process group and exit status, and receives
+real signals. It differs from a cold start in five ways: its modules are loaded, its parent is not the caller, it shares
+its hash seed with other forks, it counts the seeds of runs instead of drawing them, and it does not free its objects at
+exit. A test that depends on one of these has the marker ``cold``.
 
 As a script, this file is the fork server. It may run in another environment, so it imports nothing from ``tests``.
 """
@@ -314,7 +314,7 @@ def _exit_if_idle(*_: object) -> None:
 
 
 def _serve() -> None:
-    from fl.system import fork_server
+    from fl.system.processes import fork_server
 
     def run_in_place(_: str, argv: list[str]) -> None:
         if fork_server.__file__ in argv:  # a proxy, whose command follows "as"

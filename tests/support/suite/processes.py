@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from fl.system.processes import Group
+from fl.system.processes.supervision import Group
 from tests.support.suite import forks
 
 SERVERS = pytest.StashKey[forks.Servers]()

@@ -17,7 +17,7 @@ from cryptography import x509
 
 from fl.journal import events
 from fl.journal.event_log import load_state, read
-from fl.system import ports
+from fl.system.network import ports
 from server.client import Client
 from server.home import Home
 from tests.support import post

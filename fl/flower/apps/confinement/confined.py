@@ -24,14 +24,14 @@ from pathlib import Path
 from flwr.app import Context, RecordDict
 
 from fl.errors import JournalError, RunError
-from fl.flower.apps import _app_copy
+from fl.flower.apps import app_copy
 from fl.flower.apps.confinement import confined_child, confined_wire
 from fl.flower.apps.confinement.confined_calls import _SCRATCH, GridService
 from fl.flower.apps.grid import AppGrid
 from fl.journal.app_run import _KEPT_FILES, BUNDLE, FILES
-from fl.system import confinement, quotas
-from fl.system._confined_memory import ContainerGuard
-from fl.system._file_errors import reading, writing
+from fl.system.confinement import centre_confinement, quotas
+from fl.system.confinement.confined_memory import ContainerGuard
+from fl.system.files.file_errors import reading, writing
 from fl.workflows.confined import _load_cpu_limit, load_grants
 
 SCRATCH = _SCRATCH
@@ -86,7 +86,7 @@ def run_confined(
             quotas._trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
-        stack.callback(_app_copy.remove_sources, bundle, files)  # after the child has ended
+        stack.callback(app_copy.remove_sources, bundle, files)  # after the child has ended
         with contextlib.ExitStack() as child_ends, contextlib.ExitStack() as parent_ends:
 
             def pipe(reader: contextlib.ExitStack, writer: contextlib.ExitStack) -> tuple[int, int]:
@@ -100,13 +100,13 @@ def run_confined(
             channels = [(answers[0], calls[1]) for calls, answers in pipes]
             request = confined_child.ChildArguments(
                 bundle=bundle,
-                directory=files / _app_copy.APP,
+                directory=files / app_copy.APP,
                 run=grid.run,
                 context=context,
                 seed=seed,
                 channels=channels,
             )
-            child = confinement.start(
+            child = centre_confinement.start(
                 f"{confined_child.__name__}:main",
                 request,
                 scratch=scratch,
@@ -188,7 +188,7 @@ class _Supervisor:
             raise outcome
         if status is None:
             raise RunError("the app closed its connection to the Grid")
-        error = confinement.exit_error(status)
+        error = centre_confinement.exit_error(status)
         raise error if status < 0 and status != -signal.SIGXCPU else RunError(error.message, hint=error.hint)
 
     def _thread(self, target: Callable[..., None], *arguments: int) -> threading.Thread:

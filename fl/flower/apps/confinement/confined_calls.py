@@ -18,7 +18,7 @@ from fl.flower.apps.confinement.confined_secagg import SecureRounds
 from fl.flower.apps.confinement.confined_wire import Call, InvalidCallError
 from fl.flower.apps.grid import AppGrid, Observation
 from fl.journal.app_run import FILES, REPLAY
-from fl.system.confinement import _create_link
+from fl.system.confinement.centre_confinement import _create_link
 
 MAX_OPEN_WAITS = 10_000
 MAX_METRICS_BYTES = 1024**2

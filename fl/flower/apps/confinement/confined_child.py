@@ -22,13 +22,13 @@ from typing import IO, Any, NoReturn
 
 from flwr.app import Context, Message, RecordDict
 
-from fl.flower.apps import _app_copy
+from fl.flower.apps import app_copy
 from fl.flower.apps.confinement import confined_secagg, confined_wire
 from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
 from fl.flower.apps.process import failure_reason, run_app
 from fl.flower.wire.app_messages import _check_ttls, content_to_bytes
 from fl.flower.wire.messages import identify
-from fl.system._confined import stdlib
+from fl.system.confinement import stdlib
 
 _ERROR_NUMBER = "_fedfleet_error_number"
 """Attribute of an exception that came from the parent, by which the parent finds its original."""
@@ -173,8 +173,8 @@ def main(request: ChildArguments) -> NoReturn:
     grid = ProxyGrid(request.run, request.channels)
     identify(request.context.run_id, 0, request.context.node_id)
     stdlib.delegate_symlinks(lambda target: grid.call("symlink", target=target))
-    _move_home(request.directory.with_name(_app_copy.HOME))
-    call = functools.partial(_app_copy.serve, request.bundle, request.directory)
+    _move_home(request.directory.with_name(app_copy.HOME))
+    call = functools.partial(app_copy.serve, request.bundle, request.directory)
     try:
         confined_secagg.use_public_credentials(lambda: grid.call("public_credentials"))
         state = content_to_bytes(run_app(grid, request.context, request.seed, call).state)

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from fl.errors import JournalError
-from fl.system._file_errors import reading, writing
 from fl.system.files import storage_error, sync_directory
+from fl.system.files.file_errors import reading, writing
 
 _MAGIC = b"flc1"
 _PREFIX = struct.Struct("<4sIQII")

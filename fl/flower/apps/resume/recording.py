@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fl.errors import RunError
-from fl.flower.apps.resume import _files
+from fl.flower.apps.resume import files
 from fl.flower.apps.resume.call_log import CallLog, Entry, frame
 from fl.journal import events
 from fl.journal.app_run import CALLS, REPLAY
@@ -118,10 +118,10 @@ class Recording:
         payload = self._log.payload(self.remaining[0])
         entry = self.remaining.popleft()
         if entry.kind == "snapshot" and self._start is not None:
-            _files.restore(self._directory, self._start, entry.header["calls"])
+            files.restore(self._directory, self._start, entry.header["calls"])
         self._advance(entry.header, entry.end)
         if not self.remaining:
-            _files.discard_earlier(self._directory)
+            files.discard_earlier(self._directory)
             log.info("replayed the recorded Grid calls; the app has caught up")
         return entry, payload
 
@@ -138,7 +138,7 @@ class Recording:
         if not self.is_enabled:
             return
         if self._has_earlier_files:  # by now, the app has also rewritten what followed its last recorded call
-            _files.discard_earlier(self._directory)
+            files.discard_earlier(self._directory)
             self._has_earlier_files = False
         header = self._header(kind, fields)
         pieces = frame(header, payload, self._log.size)
@@ -150,7 +150,7 @@ class Recording:
             return
         self._log.append(pieces)
         if kind == "start":
-            _files.note_start(self._directory, self._log.size)
+            files.note_start(self._directory, self._log.size)
         self._advance(header, self._log.size)
 
     def wants_snapshot(self) -> bool:
@@ -174,7 +174,7 @@ class Recording:
         size = self._start + sum(map(len, pieces))
         if size >= self._log.size or size + self._log.size > self._limit_bytes:
             return False
-        with _files.saving(self._directory, self._start, self.calls):
+        with files.saving(self._directory, self._start, self.calls):
             self._log.replace_from(self._start, pieces)
         self._advance(header, size)
         return True

@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 from flwr.app import Message
 
 from fl import errors
-from fl.config._fields import field_values
+from fl.config.fields import field_values
 from fl.errors import FLError, JournalError, RunError, StorageError
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation, SecureRound, SecureSum
 from fl.flower.apps.resume.call_log import Entry

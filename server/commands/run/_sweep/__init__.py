@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from fl import console
-from fl.commands._options import AsJson, Overrides
+from fl.commands.options import AsJson, Overrides
 from server.commands._options import Centre
 from server.commands.connect import Dataset, Project, Purpose
 
@@ -45,12 +45,12 @@ def sweep(
     Each variant is an ordinary run. Repeat the command to follow the same runs again, to resume those that have failed
     or were stopped, and to add new variants. If a run fails, the others continue and the command exits with status 1.
     """
-    from fl.runfile import _sweep, _tables
+    from fl.runfile import raw_tables, sweep
     from server.commands.run import run_client
     from server.commands.run._sweep import execution, plan
 
-    chosen_seeds = None if seeds is None else _sweep.parse_seeds(seeds)
-    variants = plan.variants(file, _tables.settings(overrides or []), chosen_seeds)
+    chosen_seeds = None if seeds is None else sweep.parse_seeds(seeds)
+    variants = plan.variants(file, raw_tables.settings(overrides or []), chosen_seeds)
     variants = plan.prepared(variants, file, is_local=centre.is_local_federation, dataset=dataset, purpose=purpose)
     directory = out or Path(f"{file.stem}-sweep")
     record = execution.Record.read(directory)

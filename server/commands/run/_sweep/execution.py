@@ -15,13 +15,14 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from fl import console
-from fl.config import load, plugins, to_dict
+from fl.config import load, to_dict
 from fl.errors import ConfigError, RefusedError, RunError
 from fl.journal.event_log import EVENTS
+from fl.projects import plugins
 from fl.report import formatting
 from fl.runfile import RunConfig
-from fl.system._file_errors import reading, writing
 from fl.system.files import write_atomic
+from fl.system.files.file_errors import reading, writing
 from fl.system.text import counted
 from server.commands import _weights
 from server.commands.run import first_round, run_client

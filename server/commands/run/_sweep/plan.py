@@ -12,10 +12,10 @@ from fl.config import located, read_toml
 from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.privacy.cost import ROUNDING_SHARE, epsilon_of
-from fl.runfile import RunConfig, _effects, _tables
-from fl.runfile._sweep import SEED_KEY, SEEDS, Sweep
-from fl.runfile._written import written_of
+from fl.runfile import RunConfig, ineffective_keys, raw_tables
 from fl.runfile.masking import with_default_masking
+from fl.runfile.sweep import SEED_KEY, SEEDS, Sweep
+from fl.runfile.written import written_of
 from fl.system.text import counted
 from server import journals
 from server.commands import _settings
@@ -40,7 +40,7 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
     Raises:
         ConfigError: If the file has no sweep, or a variant is invalid.
     """
-    tables = _tables.overridden(RunConfig, read_toml(file), overrides)
+    tables = raw_tables.overridden(RunConfig, read_toml(file), overrides)
     table = tables.pop("sweep", {})
     if not isinstance(table, Mapping):
         raise ConfigError(f"sweep is {table!r}, must be a table", hint='[sweep]\n"holdout.fold" = [0, 1, 2]')
@@ -49,9 +49,9 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
         hint = 'pass --seeds 1,2,3, or add a [sweep] table with "key" = [values]'
         raise ConfigError(f"{file} has nothing to sweep", hint=hint)
     _check_axes(sweep, overrides)
-    if note := _tables.ignored_note(tables):
+    if note := raw_tables.ignored_note(tables):
         console.say(f"note: {note}")
-    tables = _tables.deployed(tables)
+    tables = raw_tables.deployed(tables)
     found: list[Variant] = []
     effects = []
     for point in sweep.points():
@@ -59,14 +59,14 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
             raise ConfigError(f"the sweep has more than {MAX_RUNS} runs", hint="narrow it down with fl sim sweep first")
         seed = {} if point.seed is None else {SEED_KEY: point.seed}
         with located(f"the variant {point.name}"):
-            config = RunConfig.from_dict(_tables.overridden(RunConfig, tables, {**point.settings, **seed}))
+            config = RunConfig.from_dict(raw_tables.overridden(RunConfig, tables, {**point.settings, **seed}))
             config = with_default_masking(config)  # now, because masked variants need a common cohort
         if not config.kind.has_rounds:
             raise ConfigError(f"{file} is {config.kind.noun}, but a sweep needs rounds", hint="use fl run start")
         found.append(Variant(name=point.name, config=_with_written_seed(config)))
-        warnings = _effects.warnings(config, _settings.outline(config, file), written_of(config))
+        warnings = ineffective_keys.warnings(config, _settings.outline(config, file), written_of(config))
         effects.append((point.settings, warnings))
-    _effects.check_sweep(effects)
+    ineffective_keys.check_sweep(effects)
     _check_cohorts([variant.config for variant in found if variant.config.secagg])
     return found
 
@@ -78,7 +78,7 @@ def _with_written_seed(config: RunConfig) -> RunConfig:
 
 def _check_axes(sweep: Sweep, overrides: Mapping[str, Any]) -> None:
     for axis in sweep.axes:
-        if axis.partition(".")[0] in _tables.SIMULATION_TABLES:
+        if axis.partition(".")[0] in raw_tables.SIMULATION_TABLES:
             raise ConfigError(f"sweep.{axis} varies a simulation, and has no effect at real sites", hint="leave it out")
     swept = [*sweep.axes, *([SEED_KEY] if sweep.seeds else [])]
     for key in overrides:

@@ -8,7 +8,7 @@ import pytest
 
 from edge.fleet._images import recipe
 from fl import cli
-from fl.system import resources
+from fl.system.installation import resources
 
 
 @pytest.fixture(autouse=True)

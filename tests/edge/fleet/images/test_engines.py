@@ -14,7 +14,7 @@ import pytest
 from edge.fleet import _images, bundle
 from edge.fleet._images import environments, recipe
 from edge.fleet.manifest import BLOBS
-from fl.system.ports import free_port
+from fl.system.network.ports import free_port
 from tests.support.cluster import registry
 from tests.support.fleet import made
 

@@ -32,10 +32,10 @@ from fl.flower.apps.confinement.confined_child import ProxyGrid
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation
 from fl.flower.apps.process import run_app
 from fl.flower.apps.recorder import Recorder
-from fl.flower.apps.resume._files import starting_empty
+from fl.flower.apps.resume.files import starting_empty
 from fl.flower.apps.resume.recording import Recording
 from fl.flower.apps.resume.replay import Replay
-from fl.flower.gateway_client import SOCKET_ENV_VAR
+from fl.flower.grid.gateway_client import SOCKET_ENV_VAR
 from fl.flower.wire import app_messages, apps, bundles
 from fl.flower.wire.messages import identity, set_id
 from fl.journal.app_run import BUNDLE, FILES, AppRun
@@ -43,7 +43,7 @@ from fl.journal.event_log import Journal, load_state
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import parse_roster
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, write_private_key
-from fl.system.portable import socket_name
+from fl.system.machine.portable import socket_name
 from fl.workflows.confined import save_grants, save_secagg_directory
 from server.flower import fab
 from simulations.engine.secure import secure_federation

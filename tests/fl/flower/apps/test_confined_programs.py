@@ -10,7 +10,7 @@ from fl.flower.apps.confinement.confined import Limits, run_confined
 from fl.flower.wire.messages import identity
 from fl.journal import snapshot
 from fl.journal.app_run import FILES
-from fl.system import confinement, quotas
+from fl.system.confinement import centre_confinement, quotas
 from fl.workflows.confined import _load_cpu_limit, _save_cpu_limit
 from server.settings.projects import grants_of
 from tests.fl.flower.apps.test_confined import SEED, Sites, bundle_of, context_with, new_run, run
@@ -80,20 +80,20 @@ def test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data(
 
 @pytest.mark.parametrize("target", ["", ".", "..", "a/../b", "{}/key", "{}/files", "{}/files2/a", "{}/files/../key"])
 def test_the_parent_creates_no_link_that_could_lead_out(tmp_path, target):
-    assert confinement._create_link(target.format(tmp_path), tmp_path / "scratch", tmp_path / "files") is None
+    assert centre_confinement._create_link(target.format(tmp_path), tmp_path / "scratch", tmp_path / "files") is None
 
 
 def outcome(statement, **options):
     code = f"""
 import ctypes, fcntl, multiprocessing, os, posix, socket, subprocess, sys
-from fl.system._confined.stdlib import explain
+from fl.system.confinement.stdlib import explain
 try:
     {statement}
 except OSError as err:
     os.write(3, explain(str(err), err).encode())
 os._exit(0)
 """
-    return confinement.call("builtins:exec", f"exec({code!r}, {{}})", timeout_s=120, **options).decode()
+    return centre_confinement.call("builtins:exec", f"exec({code!r}, {{}})", timeout_s=120, **options).decode()
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ with identity(7, 1):
 """
 EVALUATION = """
 import sys
-from fl.system import confinement
+from fl.system.confinement import centre_confinement as confinement
 confinement.call("builtins:exec", sys.argv[2], timeout_s=600)
 """
 FILL = "blocks = [b'x' * 2**24 for _ in range(256)]"

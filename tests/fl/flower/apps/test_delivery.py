@@ -11,7 +11,7 @@ from fl.errors import ProcessError
 from fl.flower.apps import delivery
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.resume.replay import Replay
-from fl.flower.direct import nodes
+from fl.flower.grid import nodes
 from fl.flower.wire import messages as wire
 from fl.journal.app_run import AppRun
 from tests.support.answering_gateway import Peers

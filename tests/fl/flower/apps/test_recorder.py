@@ -292,7 +292,7 @@ def own_wait(grid, context):
 
 @pytest.mark.parametrize(("main", "needed"), [(fedavg, 2), (server_fn, 2), (own_wait, 0)])
 def test_a_wait_for_nodes_is_recorded_until_they_connect(tmp_path, monkeypatch, main, needed):
-    monkeypatch.setattr("fl.flower.apps._waiting.MIN_POLLING_S", 0.0)
+    monkeypatch.setattr("fl.flower.apps.waiting.MIN_POLLING_S", 0.0)
     grid = legacy_grid() if main is server_fn else FunctionGrid()
     nodes, waits = grid.get_nodes(), []
     grid.get_nodes = lambda: nodes if waits else nodes[:1]

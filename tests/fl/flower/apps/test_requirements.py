@@ -14,7 +14,7 @@ from fl.flower.wire.messages import REFUSED, ensure_identity
 from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
-from fl.system import processes
+from fl.system.processes import supervision
 from tests.support.wheels import app_files, app_requiring
 
 BUNDLE = app_requiring(["numpy>=1", "pytest @ https://user:secret@example.invalid/pytest.whl"])
@@ -137,4 +137,4 @@ def test_fl_run_check_warns_about_what_this_computer_lacks(tmp_path, capsys):
 
 def test_flowers_own_installation_of_dependencies_is_off_even_if_the_environment_enables_it(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "0")
-    assert processes.environment(home=tmp_path)["FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION"] == "1"
+    assert supervision.environment(home=tmp_path)["FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION"] == "1"

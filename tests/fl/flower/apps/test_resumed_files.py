@@ -5,8 +5,8 @@ import shutil
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from fl.flower.apps.resume import _files as copies
-from fl.flower.apps.resume._files import starting_empty
+from fl.flower.apps.resume import files as copies
+from fl.flower.apps.resume.files import starting_empty
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal import snapshot
 from fl.journal.app_run import FILES, REPLAY, _output_directory

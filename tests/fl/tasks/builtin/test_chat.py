@@ -257,7 +257,7 @@ def test_a_test_file_may_have_another_format_and_errors_name_it(base, tmp_path):
 
 
 def test_under_differential_privacy_an_invalid_conversation_adds_no_gradient(base, tmp_path):
-    from fl.tasks.per_example._records import Records
+    from fl.tasks.per_example.records import Records
     from fl.tasks.per_example.sums import sum_gradients
 
     task = chat_task(with_template(base, tmp_path, STRICT), None)

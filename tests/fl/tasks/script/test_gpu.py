@@ -3,7 +3,7 @@
 import pytest
 
 from fl.protocol.operations import Evaluate, Train
-from fl.system import _assigned_gpu
+from fl.system.gpu import assigned_gpu
 from fl.tasks import TrainingConfig
 from tests.fl.tasks.script.test_trainer import ZEROS, make_site  # noqa: F401
 from tests.support.script_projects import SCRIPT
@@ -16,12 +16,12 @@ def test_a_script_whose_site_has_lost_its_gpu_warns_or_fails_as_a_task_does(make
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     source = SCRIPT.replace("# BEFORE", imports)
     site = make_site(source)
-    assert _assigned_gpu.UNUSABLE not in site.succeed(Train(), ZEROS, number=1).warnings
+    assert assigned_gpu.UNUSABLE not in site.succeed(Train(), ZEROS, number=1).warnings
     monkeypatch.setenv("FEDFLEET_HAS_GPU", "1")
     for operation in (Train(), Evaluate()):
-        assert _assigned_gpu.UNUSABLE in site.succeed(operation, ZEROS, number=1).warnings
+        assert assigned_gpu.UNUSABLE in site.succeed(operation, ZEROS, number=1).warnings
     on_cpu = make_site(training=TrainingConfig(device="cpu"))
-    assert _assigned_gpu.UNUSABLE not in on_cpu.succeed(Train(), ZEROS, number=1).warnings
+    assert assigned_gpu.UNUSABLE not in on_cpu.succeed(Train(), ZEROS, number=1).warnings
     assert "cannot use the site's GPU" in make_site(training=TrainingConfig(device="cuda")).failure()
 
 
@@ -29,4 +29,4 @@ def test_a_script_whose_own_framework_has_the_gpu_gets_no_warning(make_site, mon
     monkeypatch.setenv("FEDFLEET_HAS_GPU", "1")
     jax = "sys.modules['jax'] = argparse.Namespace(default_backend=lambda: 'gpu')"
     site = make_site(SCRIPT.replace("# BEFORE", jax))
-    assert _assigned_gpu.UNUSABLE not in site.succeed(Train(), ZEROS, number=1).warnings
+    assert assigned_gpu.UNUSABLE not in site.succeed(Train(), ZEROS, number=1).warnings

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from fl.protocol.operations import Evaluate, Initialise, Train
-from fl.tasks._script.kept import placed
-from fl.tasks._script.trainer import CHANGED_COUNTER
-from fl.tasks.trainer import _ranks
-from fl.tasks.trainer._selection import trainer_of
+from fl.tasks.script.loaded_script import placed
+from fl.tasks.script.trainer import CHANGED_COUNTER
+from fl.tasks.trainer import rank_processes
+from fl.tasks.trainer.selection import trainer_of
 from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
 from tests.support import peers
 from tests.support.script_projects import federated_average, old_python
@@ -284,7 +284,7 @@ for epoch in rounds(model, examples=40, keep=[optimiser]):
 
 def test_torchrun_trains_on_the_ranks_that_the_owner_allows_and_reports_any_ranks_error(make_site):
     site = make_site(DISTRIBUTED, torchrun=True)
-    with _ranks.allowed(2):
+    with rank_processes.allowed(2):
         model = site.run()
         reason = site.ask(Train(), model, number=4).failure.reason
     np.testing.assert_allclose(model["weight"][0], federated_average(3, sites=["north"]), rtol=1e-5)

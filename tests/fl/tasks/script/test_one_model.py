@@ -8,8 +8,8 @@ import pytest
 from safetensors.numpy import save_file
 
 from fl.protocol.operations import Evaluate, Initialise, Train
-from fl.tasks._script import trainer
-from fl.tasks._script.supplied.fedfleet_script import PROBLEMS
+from fl.tasks.script import trainer
+from fl.tasks.script.supplied.fedfleet_script import PROBLEMS
 from tests.fl.tasks.script.test_libraries import HEAD, KERAS, LIGHTNING, TORCH_HEAD, TRANSFORMERS
 from tests.fl.tasks.script.test_trainer import ZEROS, by_hand, make_site  # noqa: F401  # a fixture
 from tests.support import peers

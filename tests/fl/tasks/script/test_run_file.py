@@ -6,9 +6,8 @@ import json
 import pytest
 
 from fl import cli
-from fl.config import plugins, uploads
-from fl.config._project import manifest
 from fl.errors import ConfigError
+from fl.projects import manifest, plugins, uploads
 from fl.runfile import RunConfig
 from tests.support.errors import raises_error
 from tests.support.script_projects import SCRIPT, bundled

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from fl.protocol.operations import Evaluate, Initialise, Train
-from fl.tasks._script.supplied.fedfleet_script import PROBLEMS
-from fl.tasks.trainer import _ranks
+from fl.tasks.script.supplied.fedfleet_script import PROBLEMS
+from fl.tasks.trainer import rank_processes
 from tests.fl.tasks.script.programs import sharded
 from tests.fl.tasks.script.test_libraries import LIGHTNING, TORCH_HEAD, TRANSFORMERS
 from tests.fl.tasks.script.test_trainer import make_site  # noqa: F401  # a fixture
@@ -45,7 +45,7 @@ def federated_average(directories, num_rounds):
 
 def test_sharded_ranks_train_as_one_model_in_kept_and_new_processes(make_site):
     site = make_site(SOURCE, torchrun=True)
-    with _ranks.allowed(2):
+    with rank_processes.allowed(2):
         model = site.succeed(Initialise()).arrays
         for number in (1, 2, 3):
             if number == 3:
@@ -60,7 +60,7 @@ def test_sharded_ranks_train_as_one_model_in_kept_and_new_processes(make_site):
     whole = sharded.build()
     whole.load_state_dict(expected)
     assert loss == pytest.approx(sharded.loss_of(whole, torch.from_numpy(sharded.Texts(site.data, 0, 1).tokens)).item())
-    with _ranks.allowed(1):
+    with rank_processes.allowed(1):
         assert PROBLEMS["resized"] in site.ask(Train(), model, number=4).failure.reason
 
 
@@ -73,7 +73,7 @@ REPLICATED = {
 @pytest.mark.parametrize("library", REPLICATED)
 def test_a_trainer_on_two_ranks_continues_in_a_new_process_and_evaluates_each_example_once(make_site, library):
     site = make_site(REPLICATED[library], torchrun=True, arguments="--data {data} --random 0.3")
-    with _ranks.allowed(2):
+    with rank_processes.allowed(2):
         model = site.run(1)
         kept = site.succeed(Train(), model, number=2)
         assert site.succeed(Evaluate(), model, number=2).num_examples == 5

@@ -14,12 +14,12 @@ import pytest
 from sklearn import metrics
 
 from fl import disclosure
+from fl.disclosure.bundle_source import write_manifest
 from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.protocol.site_state import StateRef
-from fl.system._bundle_source import write_manifest
 from fl.tasks import Site, TrainingConfig, create
-from fl.tasks._script import command, kept, trainer
+from fl.tasks.script import command, loaded_script, trainer
 from fl.worker.state_store import MemoryStore
 from fl.worker.worker import Worker
 from tests.support import script_projects
@@ -37,8 +37,8 @@ class ScriptSite:
         write_manifest(bundle, directory)
         self.directory = directory
         self.log = directory / "output.log"
-        self.processes = kept.Processes(1)
-        self.place = kept.Place(processes=self.processes, directory=directory, may_stay=may_stay, log=self.log)
+        self.processes = loaded_script.Processes(1)
+        self.place = loaded_script.Place(processes=self.processes, directory=directory, may_stay=may_stay, log=self.log)
         self.data = script_projects.write_sites(directory) / "north"
         task = create(table.pop("name"), table, search_path=directory)
         site = Site("north", self.data, num_rounds=num_rounds)
@@ -47,7 +47,7 @@ class ScriptSite:
     def ask(self, operation, arrays=None, *, number=0, attempt=1):
         state = StateRef(run="run", round=number - 1, attempt=min(1, number - 1)) if number else None
         request = operation.request(round=number, attempt=attempt, seed=number)
-        with kept.placed(self.place), disclosure.running_app(self.directory):
+        with loaded_script.placed(self.place), disclosure.running_app(self.directory):
             return self.worker.answer(request, arrays, state=state)
 
     def run(self, num_rounds=3, *, repeats=False):

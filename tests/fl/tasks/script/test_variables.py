@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fl.protocol.operations import Evaluate, Train
-from fl.tasks._script.supplied.fedfleet_script import PROBLEMS
+from fl.tasks.script.supplied.fedfleet_script import PROBLEMS
 from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
 
 # ruff: noqa: F811

@@ -6,8 +6,8 @@ import zlib
 import numpy as np
 
 from fl.tasks import Task
-from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
-from fl.tasks.interface._trainer import Trainer
+from fl.tasks.interface.results import EvaluationResult, LoopReport, TrainResult
+from fl.tasks.interface.trainer import Trainer
 
 SLOPES = np.array([0.5, -1.0, 0.25])
 

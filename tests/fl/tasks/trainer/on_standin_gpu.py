@@ -21,15 +21,15 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.protocol import operations
 from fl.tasks import Site, Task, TrainingConfig, create
-from fl.tasks._keep_loaded import run
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
+from fl.tasks.keep_loaded import run
 from fl.tasks.per_example import sums
-from fl.tasks.per_example._metrics import sum_metrics
+from fl.tasks.per_example.metrics import sum_metrics
 from fl.tasks.runtime import device
 from fl.tasks.trainer import optimisers, prefetch
-from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from fl.tasks.trainer.measurements import LOGGING_INTERVAL
+from fl.tasks.trainer.workers import pool
 from fl.worker.privacy import PrivateSite
 from tests.support import policy_site
 from tests.support.kept_site import KeptSite
@@ -295,7 +295,7 @@ def test_all_batches_but_the_first_are_loaded_in_the_background_with_the_same_ra
     result = trained(task, epochs=2)
     assert is_main == ([True] * 8 + [False] * 42) * 2
     with pytest.MonkeyPatch.context() as patch:  # CUDA's dropout draws differently from the CPU's
-        patch.setattr("fl.tasks.trainer._loops.built_in.open_epoch", foreground_epoch)
+        patch.setattr("fl.tasks.trainer.loops.built_in.open_epoch", foreground_epoch)
         assert distance(result, trained(task, epochs=2)) == 0
 
 

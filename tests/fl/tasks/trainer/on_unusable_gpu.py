@@ -9,9 +9,9 @@ import torch
 import fl
 from edge.status import probe, selftest
 from fl.errors import ConfigError
-from fl.system import _cuda_probe, _nvml_check
+from fl.system.gpu import cuda_probe, nvml_check
 from fl.tasks.runtime.device import choose
-from fl.tasks.trainer import _ranks
+from fl.tasks.trainer import rank_processes
 from simulations.engine.process import run_in_child
 from tests.support.tasks import Largest
 
@@ -27,8 +27,8 @@ FAULTS = [
 @pytest.fixture(autouse=True)
 def unexamined_driver(monkeypatch):
     """Importing the simulator has examined the driver that the tests replace."""
-    monkeypatch.delenv(_nvml_check.VARIABLE, raising=False)
-    monkeypatch.setattr(_cuda_probe, "_known", {})
+    monkeypatch.delenv(nvml_check.VARIABLE, raising=False)
+    monkeypatch.setattr(cuda_probe, "_known", {})
 
 
 def forked(test):
@@ -47,7 +47,7 @@ def test_a_simulation_trains_on_the_cpu_and_warns_once(monkeypatch, caplog, tmp_
     assert cause in logged
     (warning,) = run.warnings
     assert "runs on a CPU" in warning
-    assert (_nvml_check.VARIABLE in os.environ) == (fault != OLD_DRIVER)
+    assert (nvml_check.VARIABLE in os.environ) == (fault != OLD_DRIVER)
     assert torch.cuda.is_available() == (fault != OLD_DRIVER)
 
 
@@ -55,7 +55,7 @@ def test_a_simulation_trains_on_the_cpu_and_warns_once(monkeypatch, caplog, tmp_
 @forked
 def test_an_explicit_device_is_refused_with_the_cause(monkeypatch, fault, cause):
     monkeypatch.setenv(*fault)
-    monkeypatch.setenv(_nvml_check.VARIABLE, "1")
+    monkeypatch.setenv(nvml_check.VARIABLE, "1")
     assert torch.cuda.is_available()
     with pytest.raises(ConfigError, match=cause):
         choose("cuda")
@@ -64,12 +64,12 @@ def test_an_explicit_device_is_refused_with_the_cause(monkeypatch, fault, cause)
 @forked
 def test_torchs_optimisers_work_beside_an_old_driver_and_the_users_variable_is_restored(monkeypatch):
     monkeypatch.setenv(*OLD_DRIVER)
-    monkeypatch.setenv(_nvml_check.VARIABLE, "1")
-    with _nvml_check.enabled():
+    monkeypatch.setenv(nvml_check.VARIABLE, "1")
+    with nvml_check.enabled():
         assert choose("auto").type == "cpu"
         torch.optim.Adam(Largest().model().parameters()).step()
         assert not torch.cuda.is_available()
-    assert os.environ[_nvml_check.VARIABLE] == "1"
+    assert os.environ[nvml_check.VARIABLE] == "1"
 
 
 @forked
@@ -90,8 +90,8 @@ def test_ranks_are_forked_only_for_usable_gpus_and_before_the_driver_starts(monk
     monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
     at_import()
     assert choose("auto").type == "cuda"
-    with _ranks.allowed(_ranks.ALL_GPUS):
-        assert _ranks._size("auto") == ranks
+    with rank_processes.allowed(rank_processes.ALL_GPUS):
+        assert rank_processes._size("auto") == ranks
     assert ("has used CUDA" in caplog.text) == (ranks == 1)
 
 

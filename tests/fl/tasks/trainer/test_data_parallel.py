@@ -19,7 +19,7 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import Site, Task
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer import _ranks, loop
+from fl.tasks.trainer import loop, rank_processes
 from tests.support.waiting import wait_until
 
 SITE = Site("lyon")
@@ -60,7 +60,7 @@ class Small(Task):
 
 def train(task, ranks, training=TRAINING):
     arrays = loop.initial_arrays(task, 1)
-    with _ranks.allowed(ranks), _ranks.started("cpu"):
+    with rank_processes.allowed(ranks), rank_processes.started("cpu"):
         return loop.train(task, arrays, SITE, training, seed=5)
 
 
@@ -134,7 +134,7 @@ def test_a_buffer_that_follows_the_batches_causes_a_warning(is_updated):
 def test_a_rank_that_runs_out_of_memory_uses_micro_batches_on_its_own():
     class Limited(Small):
         def loss(self, model, inputs, targets):
-            if (ranks := _ranks.current()) and ranks.rank == 1 and len(inputs) > 2:
+            if (ranks := rank_processes.current()) and ranks.rank == 1 and len(inputs) > 2:
                 raise torch.OutOfMemoryError
             return super().loss(model, inputs, targets)
 
@@ -153,7 +153,7 @@ def test_batch_normalisation_sees_shares_of_at_least_two_examples_and_keeps_rank
 def test_ranks_draw_different_dropout_masks_and_a_run_repeats(tmp_path):
     class Recording(Small):
         def loss(self, model, inputs, targets):
-            (tmp_path / str(_ranks.current().rank)).write_text(str(torch.rand(1).item()))
+            (tmp_path / str(rank_processes.current().rank)).write_text(str(torch.rand(1).item()))
             return super().loss(model, inputs, targets)
 
     first, second = (train(Recording(layer="dropout"), 2) for _ in range(2))
@@ -171,7 +171,7 @@ def test_ranks_draw_different_dropout_masks_and_a_run_repeats(tmp_path):
 @pytest.mark.parametrize("where", ["train_data", "loss"])
 def test_the_failure_of_another_rank_is_the_tasks(fault, error, words, where):
     def fail(self, *arguments):
-        if (ranks := _ranks.current()) and ranks.rank == 2:
+        if (ranks := rank_processes.current()) and ranks.rank == 2:
             fault()
         return getattr(Small, where)(self, *arguments)
 
@@ -184,11 +184,11 @@ def test_a_rank_does_not_finalise_the_process_group_of_an_earlier_failure():
     """The group's destructor waits for threads that a fork does not have. A hang cannot be interrupted in-process."""
     script = """
 import gc, pytest, torch._dynamo
-from tests.fl.tasks.trainer.test_data_parallel import Small, _ranks, train
+from tests.fl.tasks.trainer.test_data_parallel import Small, rank_processes, train
 
 class Failing(Small):
     def loss(self, model, inputs, targets):
-        if _ranks.current().rank:
+        if rank_processes.current().rank:
             gc.collect()
             raise ValueError
         return super().loss(model, inputs, targets)
@@ -208,7 +208,7 @@ def test_the_ranks_end_while_a_thread_of_gloo_is_freeing_a_tensor():
     """With torch 2.6, the group's destructor waits for that thread, which waits for the GIL."""
     script = """
 import multiprocessing, threading, time, torch
-from fl.tasks.trainer import _ranks
+from fl.tasks.trainer import rank_processes
 
 dropped = multiprocessing.Event()
 freeing = threading.Event()
@@ -219,7 +219,7 @@ class SlowToFree:
         freeing.set()
         time.sleep(0.5)
 
-with _ranks.allowed(2), _ranks.started("cpu") as rank:
+with rank_processes.allowed(2), rank_processes.started("cpu") as rank:
     values = torch.zeros(1)
     if rank == 0:
         values.attached = SlowToFree()
@@ -230,7 +230,7 @@ with _ranks.allowed(2), _ranks.started("cpu") as rank:
     else:
         dropped.wait()  # so that gloo's thread in rank 0 has the last reference
         torch.distributed.all_reduce(values)
-    _ranks.current().dismiss("the test ends")
+    rank_processes.current().dismiss("the test ends")
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stdout) == (0, "gloo\n"), done.stderr
@@ -239,7 +239,11 @@ with _ranks.allowed(2), _ranks.started("cpu") as rank:
 def test_ranks_with_different_data_are_refused():
     class Unstable(Small):
         def train_data(self, site):
-            return Small(20 + _ranks.current().rank).train_data(site) if _ranks.current() else super().train_data(site)
+            return (
+                Small(20 + rank_processes.current().rank).train_data(site)
+                if rank_processes.current()
+                else super().train_data(site)
+            )
 
     with pytest.raises(TaskError, match="have different data"):
         train(Unstable(), 2)
@@ -267,7 +271,7 @@ def test_a_sparse_gradient_from_a_function_is_refused_with_the_fix():
 
 
 def test_all_gpus_means_one_device_on_a_cpu(caplog):
-    assert_same(train(Small(), 1), train(Small(), _ranks.ALL_GPUS))
+    assert_same(train(Small(), 1), train(Small(), rank_processes.ALL_GPUS))
     assert "because the device is cpu" in caplog.text
 
 
@@ -275,8 +279,8 @@ def test_the_ranks_listen_only_on_loopback_and_end_with_a_cancelled_task(tmp_pat
     """The runner cancels a task by killing its process."""
     script = f"""
 import pathlib, time, torch
-from fl.tasks.trainer import _ranks
-with _ranks.allowed(3), _ranks.started("cpu") as rank:
+from fl.tasks.trainer import rank_processes
+with rank_processes.allowed(3), rank_processes.started("cpu") as rank:
     pathlib.Path({str(tmp_path)!r}, f"rank-{{rank}}").touch()
     time.sleep(600)
 """
@@ -299,9 +303,9 @@ def test_a_task_that_is_stuck_after_another_rank_has_died_exits():
     """As it would be on a GPU that waits in NCCL."""
     script = """
 import os, time
-from fl.tasks.trainer import _ranks
-_ranks.STUCK_AFTER_S = 0
-with _ranks.allowed(2), _ranks.started("cpu") as rank:
+from fl.tasks.trainer import rank_processes
+rank_processes.STUCK_AFTER_S = 0
+with rank_processes.allowed(2), rank_processes.started("cpu") as rank:
     time.sleep(2 if rank else 600)
     os.kill(os.getpid(), 9)
 """

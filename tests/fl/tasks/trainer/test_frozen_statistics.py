@@ -11,7 +11,7 @@ from torch import nn
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, load_model
 from fl.tasks.per_example import sums
-from fl.tasks.per_example._preflight import check_task
+from fl.tasks.per_example.preflight import check_task
 from fl.tasks.trainer.loop import initial_arrays, train
 from tests.support.tasks import Largest
 

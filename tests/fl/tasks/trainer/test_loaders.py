@@ -17,8 +17,8 @@ from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders, structure
 from fl.tasks.data.class_counts import count_classes
+from fl.tasks.data.loading import loaders, structure
 from fl.tasks.per_example import sums
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 from fl.worker.worker import Worker

@@ -13,8 +13,8 @@ from fl.tasks import Site, TrainingConfig
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.per_example import sums
-from fl.tasks.per_example._metrics import sum_metrics
-from fl.tasks.per_example._model import trainable_names
+from fl.tasks.per_example.metrics import sum_metrics
+from fl.tasks.per_example.model import trainable_names
 from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from tests.support.tasks import FromDicts, Largest, examples

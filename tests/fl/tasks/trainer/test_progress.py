@@ -9,7 +9,7 @@ import torch
 import fl
 from fl import disclosure
 from fl.errors import TaskError
-from fl.system import _task_progress
+from fl.system.current_task import task_progress
 from fl.tasks.interface.personalisation import PersonalisationConfig
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.personalisation import site as personalised
@@ -20,7 +20,7 @@ from tests.fl.tasks.trainer.test_data_parallel import SITE, TRAINING, Small, tra
 @pytest.fixture
 def percents():
     reported = []
-    with _task_progress.sent_to(reported.append):
+    with task_progress.sent_to(reported.append):
         yield reported
 
 
@@ -68,7 +68,7 @@ def test_two_epochs_of_two_batches_report_quarters_and_an_evaluation_halves(make
 
 def test_only_one_of_several_ranks_reports(tmp_path):
     path = tmp_path / "percents"
-    with path.open("ab", buffering=0) as file, _task_progress.sent_to(lambda percent: file.write(bytes([percent]))):
+    with path.open("ab", buffering=0) as file, task_progress.sent_to(lambda percent: file.write(bytes([percent]))):
         train(Small(20), 2)
     assert list(path.read_bytes()) == [25, 50, 75, 100]
 

@@ -24,17 +24,18 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 import fl
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.system import _cgroup, _task_times
-from fl.system._task_process import TaskProcess, described_as
+from fl.system.current_task import task_times
+from fl.system.current_task.task_process import TaskProcess, described_as
+from fl.system.machine import cgroup
 from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders
+from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import current_site
 from fl.tasks.per_example import sums
-from fl.tasks.trainer import _ranks
-from fl.tasks.trainer._workers import limits, pool, process, transport
-from fl.tasks.trainer._workers.hazards import Obstacle
+from fl.tasks.trainer import rank_processes
 from fl.tasks.trainer.loop import initial_arrays
+from fl.tasks.trainer.workers import limits, pool, process, transport
+from fl.tasks.trainer.workers.hazards import Obstacle
 from simulations.world.pooled import PooledTask
 from tests.fl.tasks.trainer.test_loaders import (
     CPU,
@@ -81,8 +82,8 @@ def workers_of(pid=None):
 
 @pytest.fixture(autouse=True)
 def _no_container_and_no_leftovers(monkeypatch, tmp_path):
-    monkeypatch.setattr(_cgroup, "MOUNT", tmp_path)
-    monkeypatch.setattr(_cgroup, "MEMBERSHIP", tmp_path / "membership")
+    monkeypatch.setattr(cgroup, "MOUNT", tmp_path)
+    monkeypatch.setattr(cgroup, "MEMBERSHIP", tmp_path / "membership")
     yield
     assert not workers_of()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("fl-loader")]
@@ -378,7 +379,7 @@ def test_a_record_that_ends_the_workers_changes_nothing_in_a_private_sum():
 
 
 def test_the_wait_for_batches_is_timed():
-    with _task_times.collect() as seconds:
+    with task_times.collect() as seconds:
         loaded(Rows(), num_workers=0)
     assert seconds["batches"] > 0
 
@@ -410,7 +411,7 @@ def marked(self, index):
 
 def test_each_rank_has_workers():
     expected = trained(task_of(DataLoader(Rows(lambda self, index: index / 16 + 1), 4)))
-    with _ranks.allowed(2), _ranks.started("cpu"):
+    with rank_processes.allowed(2), rank_processes.started("cpu"):
         result = trained(task_of(DataLoader(Rows(marked), 4, num_workers=1)))
     np.testing.assert_allclose(result.update["weight"], expected.update["weight"], atol=1e-6)
 

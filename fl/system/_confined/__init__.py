@@ -1,1 +1,0 @@
-"""The parts of ``fl.system.confinement`` and ``fl.system.task_confinement``."""
