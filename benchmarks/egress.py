@@ -21,12 +21,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row, main
-from edge import egress
-from edge.admission import admit
-from edge.egress.export import Selection
-from edge.egress.log import read_head, segment_path
-from edge.egress.reader import Reader
 from edge.home import Home
+from edge.owner import egress
+from edge.owner.admission import admit
+from edge.owner.egress.export import Selection
+from edge.owner.egress.log import read_head, segment_path
+from edge.owner.egress.reader import Reader
 from edge.reports import egress_report as report
 from edge.request import SiteRequest
 from fl.flower.records import RunFileJob

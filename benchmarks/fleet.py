@@ -31,7 +31,7 @@ from benchmarks.support.report import Row, main
 from edge.fleet import bundle
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.commands.session import Session, open_fleet
-from edge.fleet.facts._pins import PINNED
+from edge.fleet.facts.pins import PINNED
 from edge.fleet.rollout import Rollout
 from edge.fleet.rollout.state import begin
 from edge.fleet.tools import BLOBS

@@ -21,12 +21,12 @@ from typing import Any
 
 import click
 
-from edge.datasets import Dataset
-from edge.fleet._bundle_file import BundleSource, Download
+from edge.fleet.bundle_file import BundleSource, Download
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import Site
 from edge.home import SiteFile
-from edge.runner.pods.config import PodConfig
+from edge.owner.datasets import Dataset
+from edge.runner.executors.pods.config import PodConfig
 from fl import console, errors
 from fl.causes import Cause
 from fl.commands import tree

@@ -28,7 +28,7 @@ from PIL import Image  # noqa: E402
 from playwright.sync_api import Browser  # noqa: E402
 from sqlalchemy import update  # noqa: E402
 
-from edge._console import users  # noqa: E402
+from edge.console import users  # noqa: E402
 from fl import console  # noqa: E402
 from fl.system.processes.supervision import Group  # noqa: E402
 from server import web  # noqa: E402

@@ -5,15 +5,15 @@
     site.toml            SiteFile; written by fl site join, then edited by hand
     policy.toml          the owner's policy (fl.policy)
     .had-policy-v*       the policy versions that the site has had (fl.policy._history)
-    datasets.toml        the owner's named datasets (edge.datasets)
-    removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
-    public-seeds.json    the runs whose custom code keeps public seeds (edge.runner.run_secrets)
-    approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
-    notify/              which notifications the owner has been sent, and failed deliveries (edge._notify)
-    console/users/       who may sign in to the owner's console (edge._console.users)
-    console/*.pem        the console's own certificate and its CA (edge._console.certificate)
-    secrets/             passwords and other private files that the owner has stored (edge._given_files)
-    egress/              the log of everything that left the site (edge.egress)
+    datasets.toml        the owner's named datasets (edge.owner.datasets)
+    removed-datasets.toml    the populations of removed datasets (edge.owner.datasets.dataset_edits)
+    public-seeds.json    the runs whose custom code keeps public seeds (edge.runner.state.run_secrets)
+    approvals/           studies that wait for the owner, and the owner's decisions (edge.owner.approvals)
+    notify/              which notifications the owner has been sent, and failed deliveries (edge.notify)
+    console/users/       who may sign in to the owner's console (edge.console.users)
+    console/*.pem        the console's own certificate and its CA (edge.console.certificate)
+    secrets/             passwords and other private files that the owner has stored (edge.given_files)
+    egress/              the log of everything that left the site (edge.owner.egress)
     studies/             what the centre stated about each Flower run (edge.spool.studies)
     keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600
     certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} for the link's endpoint;
@@ -22,31 +22,31 @@
     inbox/               unanswered messages, runs, apps and contexts; emptied at every start (edge.spool.inbox)
     outbox/              replies waiting to be uploaded
     files/               downloaded models, and updates waiting to be uploaded
-    bases/               base models that runs have sent (edge.runner._sent_bases)
+    bases/               base models that runs have sent (edge.runner.state.sent_bases)
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
-    app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
-    permits/             the admissions of replies that have not left (edge._permits.store)
+    app-state/           context.state and the last replies of Flower apps (edge.runner.state.app_state_store)
+    permits/             the admissions of replies that have not left (edge.owner.permits.store)
     restoring/           a backup that is being restored, or waits for the next start (edge.backup.restorer)
     before-restore/      the files that restores have replaced
     lock                 held by fl site run, and during an upgrade (edge.upgrade)
     paused               exists while the owner has paused the site, and then becomes last-pause
     revoked*             the centre has revoked the site (edge.spool.revocation)
-    kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
-    site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
-    work/                the runs' work directories (edge.status._work_directories)
+    kept-replies/        the last slow replies to unfinished runs (edge.spool.stored_replies)
+    site-state/          what the tasks of run files keep between rounds (edge.runner.state.site_state)
+    work/                the runs' work directories (edge.status.work_directories)
     serving/             rollout state, counters and drift baselines of the served models (edge.serving)
     models/              the model directory, unless serving.models_dir names another
     serving-access.jsonl    the model server's access log
     status.json          written by the link, read by fl site status
     crashes.json         the latest crash of each process, for the link to report
     usage.json           today's traffic and GPU time
-    data-mounts.json     in a container: the mounts that have had data, and their problem (edge.datasets.mount_record)
+    data-mounts.json     in a container: the mounts that have had data, and their problem (edge.owner.datasets.mount_record)
     devices.json         in a cluster: requested and available GPUs
-    tasks-not-isolated   present while task pods find their NetworkPolicy unenforced (edge.status._isolation)
+    tasks-not-isolated   present while task pods find their NetworkPolicy unenforced (edge.status.isolation)
     refused-images.json  the task images that have failed the handshake (edge.status.refused_images)
-    conformance*         the lock, socket, log and files of the conformance test (edge.status._conformance)
+    conformance*         the lock, socket, log and files of the conformance test (edge.status.conformance)
     *.sock               datagrams between the link, the runner and fl site run
-    *.standby            present while that process is stopped (edge.spool._standby)
+    *.standby            present while that process is stopped (edge.spool.standby)
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
 
-from edge._shell import join_command
+from edge.shell import join_command
 from fl.config import check_range, check_site_name, load, read_toml
 from fl.config.bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.data.column_mapping import SiteTask

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import numpy as np
 
-from edge import datasets
-from edge.approvals.scope import ID_LENGTH
 from edge.home import Home
-from edge.runner.site_state import StoredRun, stored_runs
+from edge.owner import datasets
+from edge.owner.approvals.scope import ID_LENGTH
+from edge.runner.state.site_state import StoredRun, stored_runs
 from fl.arrays import Arrays, Layout, flat_blocks, write_arrays
 from fl.config.names import printable
 from fl.errors import ConfigError, InputError, TaskError
@@ -128,11 +128,11 @@ class PersonalModel:
         ):
             yield self, code
             return
-        from edge.runner import _stored_code  # it imports Flower
+        from edge.runner.wheelhouse import stored_code  # it imports Flower
 
         home = Home(self.home.path.absolute())
         stored = dataclasses.replace(self.stored, path=self.stored.path.absolute())
-        with _stored_code.unpacked(home, str(code), self.description().task["name"]) as directory:
+        with stored_code.unpacked(home, str(code), self.description().task["name"]) as directory:
             yield dataclasses.replace(self, home=home, stored=stored), directory
 
     def _export_onnx(self, arrays: Arrays, out: Path, code: Path | None) -> None:

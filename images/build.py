@@ -14,8 +14,8 @@ import tarfile
 import time
 from pathlib import Path
 
-from edge.fleet._images import builder, engines
-from edge.fleet._images.recipe import Recipe, select_base
+from edge.fleet.images import builder, engines
+from edge.fleet.images.recipe import Recipe, select_base
 from fl import __version__
 from fl.errors import FLError, ProcessError
 from fl.system.files import write_atomic

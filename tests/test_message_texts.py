@@ -33,14 +33,14 @@ EXEMPT = {
     "fl/tasks/trainer/measurements.py": 2,
     "edge/connection/diagnosis.py": 3,
     "edge/fleet/doctor.py": 1,
-    "edge/runner/pods/cluster.py": 1,
-    "edge/runner/pods/_shortages.py": 1,
+    "edge/runner/executors/pods/cluster.py": 1,
+    "edge/runner/executors/pods/shortages.py": 1,
     "server/scheduler/loop.py": 1,
     "simulations/engine/vectorised/executor.py": 1,
     # A type hint or a dictionary
     "fl/projects/plugins.py": 1,
     "edge/fleet/connections.py": 1,
-    "edge/runner/warm/executor.py": 1,
+    "edge/runner/executors/warm/executor.py": 1,
     # Filters for the display of logs
     "fl/system/logs/log_events.py": 1,
     "fl/system/logs/log_stream.py": 1,

@@ -13,8 +13,8 @@ import shutil
 import numpy as np
 import pytest
 
-from edge.admission import admit
 from edge.home import Home
+from edge.owner.admission import admit
 from fl import disclosure
 from fl.aggregation.site_state import state_ref_for
 from fl.config import task_specs

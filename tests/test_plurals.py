@@ -15,18 +15,17 @@ EXEMPT_BEFORE = re.compile(r"\bof $")
 """In "1 of 4 sites" the noun follows the total."""
 
 ALLOWED = {
-    "edge/datasets/__init__.py: len(declared) datasets",
+    "edge/owner/datasets/__init__.py: len(declared) datasets",
     "edge/reports/report_sections.html: overview.studies | length - 1 studies",
     "edge/fleet/bundle.py: len(manifests) images",
     "edge/fleet/facts/release.py: ctr images",
-    "edge/fleet/operations/_system_images.py: MICROK8S.ctr images",
+    "edge/fleet/operations/system_images.py: MICROK8S.ctr images",
     "edge/fleet/operations/images.py: ctr images",
-    "edge/link/direct/direct_outbox.py: failures attempts",
     "edge/link/outbox.py: failures attempts",
     "edge/link/show.py: crash.count times",
     "edge/personal_models.py: len(found) runs",
-    "edge/runner/app_state.py: KEPT_S // 86400 days",
-    "edge/runner/pods/executor.py: attempt + 1 times",
+    "edge/runner/state/app_state.py: KEPT_S // 86400 days",
+    "edge/runner/executors/pods/executor.py: attempt + 1 times",
     "edge/serving/health.py: window.percent() errors",
     "fl/aggregation/data_checks.py: len(sites) - 3 more sites",
     "fl/aggregation/waiting/site_waits.py: needed sites",

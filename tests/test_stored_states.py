@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from edge.approvals import reasons, store
 from edge.home import Home as SiteHome
+from edge.owner.approvals import reasons, store
 from fl import cli, load_state, read_journal
 from server.home import Home
 from server.views.model import models

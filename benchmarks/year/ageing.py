@@ -22,10 +22,10 @@ from typing import Any
 from sqlalchemy import delete, select, update
 
 from benchmarks.year.federation import CENTRE, SITES, say
-from edge.egress import ledger_guard
-from edge.egress.log import open_log, segment_path
-from edge.egress.state import HEAD, Head
 from edge.home import Home as SiteHome
+from edge.owner.egress import ledger_guard
+from edge.owner.egress.log import open_log, segment_path
+from edge.owner.egress.state import HEAD, Head
 from edge.spool import studies
 from fl.journal.event_log import EVENTS
 from fl.privacy import ledger

@@ -21,9 +21,9 @@ from pathlib import Path
 from cryptography import x509
 
 from edge.backup.contents import matches
-from edge.egress import HEAD, head_position, log, spending
-from edge.egress.reader import Reader
 from edge.home import Home
+from edge.owner.egress import HEAD, head_position, log, spending
+from edge.owner.egress.reader import Reader
 from edge.status import console_users
 from fl.errors import FLError, RefusedError
 from fl.privacy.ledger import Ledger as PrivacyLedger

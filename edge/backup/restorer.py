@@ -21,13 +21,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
-from edge._shell import owner_command
-from edge.approvals import store
 from edge.backup import contents, merging
 from edge.connection.certificate import ends_s
-from edge.egress import lost_state
 from edge.enrolment.first_policy import is_enrolled
 from edge.home import Home
+from edge.owner.approvals import store
+from edge.owner.egress import lost_state
+from edge.shell import owner_command
 from fl.config import read_toml
 from fl.config.names import printable
 from fl.errors import BusyError, ConfigError

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from edge.backup import contents
-from edge.egress import HEAD, log
 from edge.enrolment.first_policy import is_enrolled
 from edge.home import Home, SiteFile
+from edge.owner.egress import HEAD, log
 from fl import __version__
 from fl.errors import BusyError, ConfigError, StorageError
 from fl.privacy.ledger import is_ledger_file, ledger_paths

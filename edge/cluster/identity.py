@@ -19,8 +19,8 @@ from typing import Any, Protocol
 import tomli_w
 
 from edge.cluster.owner_files import INITIAL_POLICY, link_policy
-from edge.egress import head_position
 from edge.home import Home, load_site, override
+from edge.owner.egress import head_position
 from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.policy import loss
@@ -210,8 +210,8 @@ def enrol(
         RefusedError: If the centre refuses the enrolment.
         StorageError: If the state directory or the store cannot be written.
     """
-    from edge.egress import lost_state
     from edge.enrolment import identity  # not at the top, because the process that syncs the Secret does not need gRPC
+    from edge.owner.egress import lost_state
     from fl.link.token import decode
 
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ import urllib3
 from kubernetes import config
 from kubernetes.client.exceptions import ApiException
 
-from edge.cluster._api import ApiServer, path_of
+from edge.cluster.api import ApiServer, path_of
 from fl.errors import RefusedError, StorageError, UnreachableError
 
 CALL_S = 10.0

@@ -100,7 +100,7 @@ def confirm(
     First repeat what you revoked in the time that is lost. Private work waits until you give --spent. A total is raised
     to what the ledger, the egress log or the centre records.
     """
-    from edge.egress import acceptance, ledger_guard, lost_state
+    from edge.owner.egress import acceptance, ledger_guard, lost_state
     from edge.reports import privacy
 
     directory = home_of(home)

@@ -38,11 +38,11 @@ def enrol(
     and saves its identity there. After that, the token file is no longer needed and can be deleted. With a new token,
     an enrolled site gets a new certificate and keeps its privacy ledger and its policy.
     """
-    from edge import datasets as declared
     from edge.cluster import owner_files
     from edge.cluster.identity import enrol as enrol_with
     from edge.cluster.secret import ClusterSecret
     from edge.commands.join_command import read_token
+    from edge.owner import datasets as declared
     from edge.reports import policy_report
     from fl.policy.loader import Policy
     from fl.policy.signatures import pinned_key
@@ -79,10 +79,10 @@ def check_cluster(
     elsewhere. Exits with status 2 if a permission is missing, if the cluster does not enforce RBAC, or if the task
     pods' patch is invalid.
     """
-    from edge.runner.pods._launcher import sample_pod
-    from edge.runner.pods.cluster import Cluster
-    from edge.runner.pods.config import PodConfig
-    from edge.runner.pods.executor import check_permissions
+    from edge.runner.executors.pods.cluster import Cluster
+    from edge.runner.executors.pods.config import PodConfig
+    from edge.runner.executors.pods.executor import check_permissions
+    from edge.runner.executors.pods.launcher import sample_pod
 
     config = PodConfig.from_file(pods)
     pod = sample_pod(config)

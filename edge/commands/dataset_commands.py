@@ -24,8 +24,8 @@ from fl.protocol.study import DEFAULT_DATASET
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-    from edge.datasets import Dataset
     from edge.home import Home
+    from edge.owner.datasets import Dataset
 
 _Accept = Annotated[bool, typer.Option("--accept", help="Allow the proposed codes and categories without asking.")]
 
@@ -73,9 +73,9 @@ def add(
     symbolic links resolved, and is never sent to the centre. Also proposes the codes and categories that runs may use
     without an approval.
     """
-    from edge import owner_files
-    from edge.approvals import _identity
-    from edge.datasets import dataset_edits
+    from edge.owner import owner_files
+    from edge.owner.approvals import dataset_identity
+    from edge.owner.datasets import dataset_edits
     from edge.reports import dataset_check
     from fl.data.column_mapping import SiteTask
     from fl.policy import reloading
@@ -100,7 +100,7 @@ def add(
     state, signer, proposes = upgraded_home_of(home), owner_files.read_key(key, password_file), accept
     with contextlib.nullcontext() if accept else contextlib.suppress(FLError):  # only a proposal needs a valid policy
         proposes |= reloading.current(state.policy).data.selections == "declared"
-    _identity.notice(state)
+    dataset_identity.notice(state)
     of_data_dir = [] if state.datasets.exists() else _approvals_on(state, "")
     dataset, notes = dataset_edits.add(
         state,
@@ -138,8 +138,8 @@ def _propose_command(
     Withholds those that set apart fewer than data.min_cell people. Accepting keeps your own entries, and does not
     change how the data is read. Nothing leaves the site.
     """
-    from edge import owner_files
-    from edge.datasets._hints import how_to_declare
+    from edge.owner import owner_files
+    from edge.owner.datasets.hints import how_to_declare
     from edge.reports import policy_report
 
     state = upgraded_home_of(home)
@@ -157,12 +157,12 @@ def _propose(
     home: Home, dataset: Dataset, key: Ed25519PrivateKey | None, *, accept: bool, as_json: bool
 ) -> dict[str, Any]:
     """Show a dataset's proposal, store it if the owner accepts, and return it for JSON output."""
-    from edge.datasets import dataset_edits
-    from edge.reports import _proposal
+    from edge.owner.datasets import dataset_edits
+    from edge.reports import proposal
     from fl.policy import reloading
 
     policy = reloading.current(home.policy)
-    found = _proposal.propose(dataset, policy)
+    found = proposal.propose(dataset, policy)
     if policy.data.selections == "any":
         console.warn('the policy has data.selections = "any", so runs are not limited to the allowed selections')
     if not as_json:
@@ -183,7 +183,7 @@ def _propose(
 
 def _move_data_dir(home: Home, dataset: Dataset, key: Ed25519PrivateKey | None) -> Dataset:
     """Declare ``data_dir`` in ``datasets.toml``, which alone can hold an ``allow`` table. Its budget stays the same."""
-    from edge.datasets import dataset_edits
+    from edge.owner.datasets import dataset_edits
 
     assert dataset.path
     affected = _approvals_on(home, "")
@@ -198,7 +198,7 @@ def _move_data_dir(home: Home, dataset: Dataset, key: Ed25519PrivateKey | None) 
 @app.command("list")
 def list_datasets(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the datasets that this site offers."""
-    from edge.datasets._hints import how_to_declare
+    from edge.owner.datasets.hints import how_to_declare
     from edge.reports import dataset_check, policy_report
     from fl.policy import reloading
 
@@ -257,14 +257,14 @@ def remove(
 
     Also applies to runs in progress, and ends its approvals. Its files and its spent privacy budget are kept.
     """
-    from edge import owner_files
-    from edge.approvals import _identity
-    from edge.datasets import dataset_edits
+    from edge.owner import owner_files
+    from edge.owner.approvals import dataset_identity
+    from edge.owner.datasets import dataset_edits
 
     state = upgraded_home_of(home)
     affected = _approvals_on(state, name)
     remaining = dataset_edits.remove(state, name, key=owner_files.read_key(key, password_file))
-    _identity.notice(state)
+    dataset_identity.notice(state)
     if as_json:
         console.print_json({"removed": name, "remaining": remaining, "approvals": affected})
         return
@@ -285,14 +285,14 @@ def _rename(
     as_json: AsJson = False,
 ) -> None:
     """Rename a dataset, and keep the decisions on its studies."""
-    from edge import owner_files
-    from edge.approvals import _identity
-    from edge.datasets import dataset_edits
+    from edge.owner import owner_files
+    from edge.owner.approvals import dataset_identity
+    from edge.owner.datasets import dataset_edits
 
     state = upgraded_home_of(home)
     affected = _approvals_on(state, name)
     dataset_edits._rename(state, name, new_name, owner_files.read_key(key, password_file))
-    _identity.notice(state)
+    dataset_identity.notice(state)
     if as_json:
         console.print_json({"renamed": name, "name": new_name, "approvals": affected})
         return
@@ -309,11 +309,11 @@ def _settle(
 
     Reviews cannot compare new studies with them. This accepts that risk once, and is logged.
     """
-    from edge.approvals import _removed
+    from edge.owner.approvals import removed_datasets
 
     state = home_of(home)
     state.site()
-    studies = _removed.settle(state, name)
+    studies = removed_datasets.settle(state, name)
     if as_json:
         console.print_json({"settled": name, "studies": studies})
         return
@@ -322,13 +322,15 @@ def _settle(
 
 def _approvals_on(home: Home, name: str) -> list[str]:
     """Return the ids of the studies with an unexpired approval that lead to the dataset with this name."""
-    from edge.approvals import _identity, store
+    from edge.owner.approvals import dataset_identity, store
 
     if not home.approvals.is_dir():
         return []
-    history = _identity.current(home)
+    history = dataset_identity.current(home)
     approved = [entry for entry in store.entries(home) if entry.own_state(time.time()) == "approved"]
-    followed = {entry.id: _identity.follow(history, entry.scope.dataset, entry.notes.dataset_id) for entry in approved}
+    followed = {
+        entry.id: dataset_identity.follow(history, entry.scope.dataset, entry.notes.dataset_id) for entry in approved
+    }
     return sorted(study_id for study_id, identity in followed.items() if identity and identity.name == name)
 
 

@@ -19,9 +19,9 @@ from fl.config.names import printable
 from fl.errors import ConfigError, FLError
 
 if TYPE_CHECKING:
-    from edge.egress.export import Selection
-    from edge.egress.reader import Progress, Reader
     from edge.home import Home
+    from edge.owner.egress.export import Selection
+    from edge.owner.egress.reader import Progress, Reader
 
 DEFAULT_ROWS, MAX_ROWS = 30, 10_000
 
@@ -75,8 +75,8 @@ def show(
     calls_verify = context.invoked_subcommand == "verify"
     if context.invoked_subcommand and not calls_verify:
         return 0
-    from edge.egress import export
-    from edge.egress.reader import Reader
+    from edge.owner.egress import export
+    from edge.owner.egress.reader import Reader
 
     selection = export.Selection(
         since=export.parse_time(since, "--since"),
@@ -118,7 +118,7 @@ def _verify_log(context: typer.Context, home: HomeOption = None, as_json: AsJson
 
     Exits with status 1 if the log has a gap that the owner has not accepted.
     """
-    from edge.egress.reader import Reader
+    from edge.owner.egress.reader import Reader
 
     assert context.parent
     site = _open(home or context.obj)
@@ -135,7 +135,7 @@ def accept(
 
     The damaged file is kept. The gap and this decision stay in the log and in every report.
     """
-    from edge.egress import acceptance
+    from edge.owner.egress import acceptance
 
     with _progress("verifying the egress log") as progress:
         accepted = acceptance.accept(_open(home or context.obj), reason, progress)
@@ -156,8 +156,8 @@ def report(
     The page is for a data protection officer: who asked for what and why, what was sent with which protection, what was
     refused, and whether the log is complete. It is one file, and contains no record's content.
     """
-    from edge.approvals import states
-    from edge.egress import export
+    from edge.owner.approvals import states
+    from edge.owner.egress import export
     from edge.reports import egress_report as page
 
     period = export.Selection(since=export.parse_time(since, "--since"), until=export.parse_time(until, "--until"))
@@ -178,14 +178,14 @@ def _open(option: Path | None) -> Home:
 
 
 def _warn_of_former_names(home: Home, dataset: str) -> None:
-    from edge.approvals import _identity
+    from edge.owner.approvals import dataset_identity
 
-    for name in sorted(_identity.names_of(home, dataset) - {dataset}):
+    for name in sorted(dataset_identity.names_of(home, dataset) - {dataset}):
         console.warn(f"the dataset {dataset} was renamed; for its earlier entries, repeat this with --dataset {name}")
 
 
 def _verify(reader: Reader, *, as_json: bool) -> int:
-    from edge.egress.log import ACCEPT
+    from edge.owner.egress.log import ACCEPT
 
     with _progress("verifying the egress log") as progress:
         for _ in reader.forward(progress):
@@ -217,8 +217,8 @@ def _latest(
     home: Home, reader: Reader, selection: Selection, count: int, *, with_steps: bool = True
 ) -> list[dict[str, object]]:
     """Return the last selected entries, oldest first, and warn of what is known to be wrong."""
-    from edge.egress import ledger_guard
-    from edge.egress.summary import _is_silent_step
+    from edge.owner.egress import ledger_guard
+    from edge.owner.egress.summary import _is_silent_step
 
     with console.busy("searching the egress log"):
         found = (entry for entry in reader.backward() if with_steps or not _is_silent_step(entry))
@@ -231,7 +231,7 @@ def _latest(
 
 
 def _print_latest(home: Home, reader: Reader, selection: Selection, count: int) -> None:
-    from edge.egress import export
+    from edge.owner.egress import export
 
     entries = _latest(home, reader, selection, count + 1, with_steps=selection.protection is not None)
     if not entries:

@@ -28,7 +28,7 @@ def status(
 ) -> None:
     """Show the serving address, and each model's versions and drift."""
     from edge.serving import owner
-    from edge.serving._summary import serving_summary
+    from edge.serving.summary import serving_summary
 
     site = home_of(home)
     found = serving_summary(site, is_running=_is_running(site))
@@ -121,8 +121,8 @@ def reset_baseline(alias: AliasArgument, home: HomeOption = None) -> None:
 
 
 def _is_running(home: Home) -> bool:
-    from edge.link._site_status import SiteStatus
     from edge.link.show import status_now
+    from edge.link.site_status import SiteStatus
     from fl.config.records import as_record
 
     return as_record(SiteStatus, status_now(home)).is_running

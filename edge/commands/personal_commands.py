@@ -87,11 +87,11 @@ def _compare(
 
     A run with a local baseline stores the comparison after its last round. The console shows it under Results.
     """
-    from edge import _comparisons, personal_models
+    from edge import comparisons, personal_models
     from fl.config import to_dict
 
     runs = personal_models._runs(None if simulation else home_of(home), simulation)
-    views = {view.stored.path: view for view in _comparisons.find(run.stored for run in runs)}
+    views = {view.stored.path: view for view in comparisons.find(run.stored for run in runs)}
     compared = [run for run in runs if run.stored.path in views]
     if not any(name in (run.name, run.id) for run in compared):
         known = ", ".join(printable(run.name) for run in compared[:10]) or "none; a run needs [baseline]"

@@ -43,10 +43,10 @@ def check(
     Includes the site's datasets and privacy budget, and the lines that would allow again what an upgrade has closed.
     Exits with status 2 if the file is invalid, or if it refuses the app given with --app-digest.
     """
-    from edge import closed_policy
-    from edge.approvals import isolation
-    from edge.egress import ledger_guard
-    from edge.reports import _remaining_risks, closed_keys, dataset_check, policy_report, privacy
+    from edge.owner import closed_policy
+    from edge.owner.approvals import isolation
+    from edge.owner.egress import ledger_guard
+    from edge.reports import closed_keys, dataset_check, policy_report, privacy, remaining_risks
     from edge.status.usage import Usage
     from fl.config import time_windows
     from fl.policy import signatures, site_checks
@@ -69,7 +69,7 @@ def check(
         gaps = [policy_report.Gap("datasets", err.message), *policy_report.gaps(found, offered)]
     gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
     spending = privacy.statement(state, found)
-    risks = _remaining_risks.remaining_risks(found)
+    risks = remaining_risks.remaining_risks(found)
     isolated = ""
     with contextlib.suppress(InputError):  # a file can be checked without a site
         isolated = isolation.describe(state.site(), found)
@@ -128,7 +128,7 @@ def sign(
 
     Copy the public key to HOME/keys/policy.pub at the site. The site then refuses all work without a valid signature.
     """
-    from edge import datasets, owner_files
+    from edge.owner import datasets, owner_files
     from fl.policy import loader
 
     signer = owner_files.read_key(key, password_file)

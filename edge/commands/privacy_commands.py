@@ -28,8 +28,8 @@ def privacy_spent(context: typer.Context, home: HomeOption = None, as_json: AsJs
     if context.invoked_subcommand:
         context.obj = home
         return
-    from edge.reports._privacy_budget import budget_summary
     from edge.reports.privacy import describe, populations, rows
+    from edge.reports.privacy_budget import budget_summary
     from fl.config.records import as_dict
 
     site = home_of(home)

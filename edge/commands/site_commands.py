@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from edge.commands._conformance import report_checks
+from edge.commands.conformance_command import report_checks
 from edge.commands.options import HomeOption, PolicyOption, home_of
 from fl.commands.options import AsJson
 from fl.commands.output import print_rows
@@ -51,10 +51,10 @@ def status(
     pods, and warnings about its policy and ledgers. Exits with status 0 if connected, and 4 otherwise or if its disk
     is full, for use in probes.
     """
-    from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
+    from edge.link.site_status import SiteStatus
     from edge.serving import owner
-    from edge.serving._summary import serving_summary
+    from edge.serving.summary import serving_summary
     from fl.config.records import as_record
     from fl.link.waits import kind_of
 

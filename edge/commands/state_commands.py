@@ -19,10 +19,10 @@ from fl.system.files.disk import size_bytes
 from fl.system.files.trees import remove_tree
 
 if TYPE_CHECKING:
-    from edge.runner._data_versions import StoredVersions
-    from edge.runner.site_state import StoredRun
-    from edge.status._work_directories import Entry
-    from edge.status._working_copies import WorkingCopy
+    from edge.runner.holds.data_versions import StoredVersions
+    from edge.runner.state.site_state import StoredRun
+    from edge.status.work_directories import Entry
+    from edge.status.working_copies import WorkingCopy
 
 app = typer.Typer(help="List or delete the state that runs keep at this site.", no_args_is_help=True)
 
@@ -33,16 +33,16 @@ def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
 
     The round is the last one in which the centre reported the site's update as aggregated.
     """
-    from edge.runner import _data_versions
-    from edge.runner.site_state import stored_runs
-    from edge.status import _work_directories, _working_copies
+    from edge.runner.holds import data_versions
+    from edge.runner.state.site_state import stored_runs
+    from edge.status import work_directories, working_copies
 
     site = home_of(home)
     site.site()
     facts = [_describe_state(stored) for stored in stored_runs(site.path)]
-    facts += [_describe_files(copy, copy.paths, "working copy") for copy in _working_copies.read_all(site)]
-    facts += [_describe_files(entry, (entry.path,), "work directory") for entry in _work_directories.entries(site)]
-    facts += map(_describe_digests, _data_versions.stored(site))
+    facts += [_describe_files(copy, copy.paths, "working copy") for copy in working_copies.read_all(site)]
+    facts += [_describe_files(entry, (entry.path,), "work directory") for entry in work_directories.entries(site)]
+    facts += map(_describe_digests, data_versions.stored(site))
     facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
         (
@@ -114,15 +114,15 @@ def delete(
 
     An unfinished run that needs the state then stops, until it is resumed with --reset-missing-state.
     """
-    from edge.runner.site_state import stored_runs
-    from edge.status import _work_directories, _working_copies
+    from edge.runner.state.site_state import stored_runs
+    from edge.status import work_directories, working_copies
 
     site = home_of(home)
     site.site()
     found = [stored for stored in stored_runs(site.path) if run in (stored.name, stored.run)]
     names = {run, *(stored.name for stored in found)}
-    copies = [copy for copy in _working_copies.read_all(site) if copy.run in names]
-    work_paths = [entry.path for entry in _work_directories.entries(site) if entry.run in names]
+    copies = [copy for copy in working_copies.read_all(site) if copy.run in names]
+    work_paths = [entry.path for entry in work_directories.entries(site) if entry.run in names]
     if not (found or copies or work_paths):
         raise ConfigError(f"the run {run!r:.140} has no state at this site", hint="fl site state list")
     if len({stored.run for stored in found}) > 1:
@@ -152,18 +152,18 @@ def _delete_digests(
 
     The next exact answer is then not compared with the earlier ones, so it can reveal a small change.
     """
-    from edge.approvals import _identity
-    from edge.runner import _data_versions
+    from edge.owner.approvals import dataset_identity
+    from edge.runner.holds import data_versions
 
     site = home_of(home)
     site.site()
-    in_use = {identity.name for identity in _identity.peek(site) if identity.is_offered} - {dataset}
-    wanted = _identity.names_of(site, dataset) - in_use  # a former name may now be another dataset's
-    names = [stored.dataset for stored in _data_versions.stored(site) if (stored.dataset or DEFAULT_DATASET) in wanted]
+    in_use = {identity.name for identity in dataset_identity.peek(site) if identity.is_offered} - {dataset}
+    wanted = dataset_identity.names_of(site, dataset) - in_use  # a former name may now be another dataset's
+    names = [stored.dataset for stored in data_versions.stored(site) if (stored.dataset or DEFAULT_DATASET) in wanted]
     if not names:
         raise ConfigError(f"the dataset {dataset!r:.140} has no digests at this site", hint="fl site state list")
     for name in names:
-        _data_versions.forget(site, name)
+        data_versions.forget(site, name)
     console.say(f"deleted the digests of {dataset}; its next answer is not compared with them")
-    if others := [stored.dataset or DEFAULT_DATASET for stored in _data_versions.stored(site)]:
+    if others := [stored.dataset or DEFAULT_DATASET for stored in data_versions.stored(site)]:
         console.say(f"the digests of {', '.join(others)} remain, and may have the same people")

@@ -17,9 +17,9 @@ from fl.commands.options import AsJson, PasswordFile
 from fl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from edge.approvals._summary import StudySummary
-    from edge.approvals.store import Entry
     from edge.home import Home
+    from edge.owner.approvals.store import Entry
+    from edge.owner.approvals.summary import StudySummary
     from fl.policy.loader import Policy
 
 app = typer.Typer(help="Review, approve, reject and revoke studies.", no_args_is_help=True)
@@ -39,8 +39,8 @@ def list_studies(
     ] = False,
 ) -> None:
     """List the studies that reached this site, pending ones first."""
-    from edge import datasets
-    from edge.approvals import _code, states
+    from edge.owner import datasets
+    from edge.owner.approvals import states, study_code
 
     site, policy = _open(home)
     if unconfirmed:
@@ -74,7 +74,7 @@ def list_studies(
         for study in studies
     ]
     columns = ["id", "state", "project", "submitter", "dataset", "code", "purpose"]
-    console.print_table(columns, [[_code.visible(cell) for cell in row] for row in rows])
+    console.print_table(columns, [[study_code.visible(cell) for cell in row] for row in rows])
     _print_reasons(studies)
 
 
@@ -97,17 +97,18 @@ def show(
     ] = None,
 ) -> None:
     """Show a study, with the people it sets apart and its custom code."""
-    from edge.approvals import _review, store
-    from edge.approvals._review import page, terminal
-    from edge.approvals._summary import headline
-    from edge.runner import _requirements_review
+    from edge.owner.approvals import review as review_module
+    from edge.owner.approvals import store
+    from edge.owner.approvals.review import page, terminal
+    from edge.owner.approvals.summary import headline
+    from edge.runner.wheelhouse import requirements_review
     from fl.system.files import write_atomic
 
     site, policy = _open(home)
     if out and (out.suffix.lower() not in (".html", ".htm") or out.is_dir() or not out.parent.is_dir()):
         raise ConfigError(f"--out is {out}, must be an .html file in an existing directory", hint="--out review.html")
     entry = _only_undecided(site, policy) if study is None else store.find(site, study)
-    review = _review.build(site, policy, entry, requirements=_requirements_review.review(site, entry))
+    review = review_module.build(site, policy, entry, requirements=requirements_review.review(site, entry))
     facts = review.summary
     store._write_shown(site, entry.scope, review.coverage)
     if out:
@@ -156,8 +157,8 @@ def approve(
     ] = None,
 ) -> None:
     """Approve a study until a date."""
-    from edge._owner_input import read_owner
-    from edge.approvals import _summary, decisions, store
+    from edge.owner.approvals import decisions, store, summary
+    from edge.owner.owner_input import read_owner
     from fl.policy.analyses import _BY_SITE
     from fl.system.files import check_exists
 
@@ -173,7 +174,7 @@ def approve(
         accept_risk=accept_risk,
         reviewed=reviewed,
     )
-    if _summary.reveals_site(entry):
+    if summary.reveals_site(entry):
         console.warn(_BY_SITE)
     _print_decision(site, policy, entry, as_json=as_json)
 
@@ -184,7 +185,7 @@ def reject(study: StudyArgument, reason: _Reason, home: HomeOption = None, as_js
 
     Its running task ends. Related studies need an approval until fl site study lift.
     """
-    from edge.approvals import decisions, store
+    from edge.owner.approvals import decisions, store
 
     site, policy = _open(home)
     entry = store.find(site, study)
@@ -198,7 +199,7 @@ def revoke(study: StudyArgument, reason: _Reason = "", home: HomeOption = None, 
 
     The study's running task ends. Related studies need an approval until fl site study lift.
     """
-    from edge.approvals import decisions, store
+    from edge.owner.approvals import decisions, store
 
     site, policy = _open(home)
     entry = store.find(site, study)
@@ -212,7 +213,7 @@ def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False
 
     The policy decides on them again. The study itself stays blocked.
     """
-    from edge.approvals import decisions, states, store
+    from edge.owner.approvals import decisions, states, store
 
     site, policy = _open(home)
     entry = store.find(site, study)
@@ -229,18 +230,18 @@ def _print_reasons(studies: Iterable[StudySummary]) -> None:
 
 
 def _open(option: Path | None) -> tuple[Home, Policy]:
-    from edge.egress import _pause
+    from edge.owner.egress import site_pause
     from fl.policy.loader import Policy
 
     home: Home = upgraded_home_of(option)
     home.site()  # so that a mistyped --home is an error instead of an empty list
-    if pause := _pause.notice(home):
+    if pause := site_pause.notice(home):
         console.say(f"{pause} To continue: fl site resume")
     return home, Policy.from_file(home.policy)
 
 
 def _only_undecided(home: Home, policy: Policy) -> Entry:
-    from edge.approvals import states, store
+    from edge.owner.approvals import states, store
 
     undecided = [study for study in states.current(home, policy) if study.needs_decision]
     requested = {entry.scope.digest for entry in store.pending(home)}
@@ -254,20 +255,20 @@ def _only_undecided(home: Home, policy: Policy) -> Entry:
 
 
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
-    from edge.approvals import states, store
-    from edge.approvals._summary import headline
-    from edge.egress import _withheld
+    from edge.owner.approvals import states, store
+    from edge.owner.approvals.summary import headline
+    from edge.owner.egress import withheld
 
     (facts,) = states.describe(home, policy, [store.find(home, entry.scope.digest)])
     if as_json:
         _print_json(facts)
     else:
-        notices = _withheld.notices(home, entry.id) if facts.state in ("rejected", "revoked") else []
+        notices = withheld.notices(home, entry.id) if facts.state in ("rejected", "revoked") else []
         _print_lines([headline(facts), *notices])
 
 
 def _print_lines(lines: Iterable[str]) -> None:
-    from edge.approvals._code import visible
+    from edge.owner.approvals.study_code import visible
 
     sys.stdout.writelines(visible(line).rstrip(" ") + "\n" for line in lines)
 

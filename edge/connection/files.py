@@ -23,10 +23,10 @@ import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
-from edge.connection._striping import Striping
 from edge.connection.centre import STALLED_S, CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.connection.limits import Bucket
+from edge.connection.striping import Striping
 from edge.spool import datagrams
 from fl.causes import Cause, Reason
 from fl.console import human_bytes

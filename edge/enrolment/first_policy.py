@@ -9,9 +9,9 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-from edge import closed_policy
-from edge.egress.reader import Reader
 from edge.home import Home
+from edge.owner import closed_policy
+from edge.owner.egress.reader import Reader
 from edge.reports import policy_report
 from fl.config.toml import read_text
 from fl.errors import ConfigError, FLError

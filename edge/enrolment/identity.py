@@ -18,12 +18,12 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge._shell import start_command
 from edge.connection.certificate import ends_s, read_key
-from edge.egress import ledger_guard, lost_state
 from edge.enrolment import first_policy
 from edge.enrolment.join_client import JoinClient
 from edge.home import Home, load_site, override
+from edge.owner.egress import ledger_guard, lost_state
+from edge.shell import start_command
 from fl.config import read_toml
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from fl.link import link_pb2

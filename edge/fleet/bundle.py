@@ -17,13 +17,13 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any
 
-from edge.fleet import _architectures, _bundle_file, _bundle_parts
-from edge.fleet._bundle_file import BundleSource as BundleSource
-from edge.fleet._bundle_file import HelmSource as HelmSource
-from edge.fleet._bundle_file import ImageSource as ImageSource
-from edge.fleet._bundle_file import K3sSource as K3sSource
-from edge.fleet._bundle_file import SnapSource as SnapSource
-from edge.fleet._downloads.registry import PulledImage
+from edge.fleet import bundle_file, bundle_parts, cpu_architectures
+from edge.fleet.bundle_file import BundleSource as BundleSource
+from edge.fleet.bundle_file import HelmSource as HelmSource
+from edge.fleet.bundle_file import ImageSource as ImageSource
+from edge.fleet.bundle_file import K3sSource as K3sSource
+from edge.fleet.bundle_file import SnapSource as SnapSource
+from edge.fleet.downloads.registry import PulledImage
 from edge.fleet.manifest import (
     BLOBS,
     MANIFEST,
@@ -78,21 +78,21 @@ def build(
         UnreachableError: If a download fails.
         InputError: If a download does not have the expected digest.
     """
-    spec = _bundle_file.read(source)
+    spec = bundle_file.read(source)
     architecture = _select_architecture(spec, architecture)
-    _bundle_parts.check_engine(spec, architecture, engine, base)
+    bundle_parts.check_engine(spec, architecture, engine, base)
     if key is not None and spec.distro:
         _signature("", key)  # an unusable key fails now, and not after the images are built
     with _writing(out) as scratch:
-        with _bundle_parts.open_catalogue(source, mirror, ca) as catalogue:
-            parts = _bundle_parts.Parts(spec, source, architecture, catalogue, scratch)
+        with bundle_parts.open_catalogue(source, mirror, ca) as catalogue:
+            parts = bundle_parts.Parts(spec, source, architecture, catalogue, scratch)
             catalogue.download()
         blobs = out / BLOBS
         files = tuple(_store_file(blobs, part.unpacked(scratch)) for part in parts.files)
         images = [_store_image(blobs, content, image) for image, content in parts.images]
         own_images = [
             _store_image(blobs, archive, image)
-            for image, archive in _bundle_parts.build_images(spec, architecture, engine, base)
+            for image, archive in bundle_parts.build_images(spec, architecture, engine, base)
         ]
         manifest = Manifest(version=parts.version, files=files, images=(*own_images, *images))
         if spec.distro:
@@ -146,7 +146,7 @@ def sbom(manifest: Manifest) -> str:
 
 
 def _select_architecture(spec: BundleSource, requested: str | None) -> str:
-    available = _bundle_file.listed(spec.architecture)
+    available = bundle_file.listed(spec.architecture)
     if requested is None and len(available) == 1:
         return available[0]
     if requested is None or requested not in available:
@@ -166,7 +166,7 @@ def _writing(out: Path) -> Iterator[Path]:
 
 
 def _check_architecture(out: Path, manifest: Manifest, architecture: str) -> None:
-    for name, available in _architectures.read(out, manifest).items():
+    for name, available in cpu_architectures.read(out, manifest).items():
         if architecture not in available:
             raise ConfigError(
                 f"architecture is {architecture}, but {name} is for {' and '.join(available)}",
@@ -190,7 +190,7 @@ def _publish(out: Path, manifest: Manifest, key: Path | None) -> None:
     sync_directory(out / BLOBS)
 
 
-def _store_file(blobs: Path, part: _bundle_parts.FilePart) -> File:
+def _store_file(blobs: Path, part: bundle_parts.FilePart) -> File:
     blob = _store_blob(blobs, part.path)
     return File(kind=part.kind, name=part.name, version=part.version, sha256=blob.sha256, size_bytes=blob.size_bytes)
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from edge.fleet import _remembered, smoke
+from edge.fleet import remembered, smoke
 from edge.fleet.config import CentreSection
 from fl.errors import UnreachableError
 from fl.protocol import handshake
@@ -78,7 +78,7 @@ class CentreCommand:
     def version(self) -> str:
         """See ``Centre``."""
         # With a remembered centre, fl --version describes only this machine.
-        if _remembered.is_used(self._config):
+        if remembered.is_used(self._config):
             return str(self._describe()["version"])
         return str(_of_same_revision(self._run(["--version", "--json"], home=False))["fedfleet"])
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import _architectures, _smoke_data, _task_gpus, distros, gpu, task_images, tools
+from edge.fleet import cpu_architectures, distros, gpu, smoke_data, task_gpus, task_images, tools
 from edge.fleet.config import Fleet, merged, serving_config
 from edge.fleet.config.proxy_config import PROXY_SECRET, Proxy
 from edge.fleet.config.site_config import Site
@@ -161,8 +161,8 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
     found = {}
     cuda = task_images.cuda_requirements(bundle, manifest.images)
     revision = _chart_revision(bundle, manifest.first("chart"))
-    architectures = _architectures.read(bundle, manifest)
-    _task_gpus.warn_of_unused(fleet.sites)
+    architectures = cpu_architectures.read(bundle, manifest)
+    task_gpus.warn_of_unused(fleet.sites)
     for site in fleet.sites:
         policy = _policy(site)
         files, images = _parts(manifest, site)
@@ -217,7 +217,7 @@ def chart_values(
         values["gateway"]["proxy"] = proxy
         if site.proxy.secret or site.proxy.credentials_file:
             values["gateway"]["proxySecret"] = {"existingSecret": site.proxy.secret or PROXY_SECRET}
-    if _task_gpus.are_used(site):
+    if task_gpus.are_used(site):
         maker = gpu.VENDORS[site.gpu.vendor]
         if maker.runtime_class:
             values["gpu"]["runtimeClassName"] = maker.runtime_class
@@ -235,7 +235,7 @@ def chart_values(
         values["tasks"] = {"appImages": dict(site.app_images)}
     if site.auto_size:
         values.setdefault("tasks", {})["autoSize"] = True
-    if site.gpu.idle_s is not None and _task_gpus.are_used(site):
+    if site.gpu.idle_s is not None and task_gpus.are_used(site):
         values.setdefault("tasks", {})["idleSeconds"] = site.gpu.idle_s
     if site.is_serving:
         values["serving"] = site.serving.chart_values() | {"enabled": True}
@@ -247,7 +247,7 @@ def chart_values(
                 image_values = {key: image_values}
             values = merged(values, image_values)
     values = merged(values, site.values)
-    return _smoke_data.added_to(values, takes_runs=revision >= handshake.REVISION) if site.smoke_data else values
+    return smoke_data.added_to(values, takes_runs=revision >= handshake.REVISION) if site.smoke_data else values
 
 
 def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Image, ...]]:
@@ -261,7 +261,7 @@ def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Imag
     if site.gpu.count:
         kinds.add("gpu-package")
     applicable = {"", site.distro}
-    if _task_gpus.are_used(site):
+    if task_gpus.are_used(site):
         applicable.add("gpu")
         if has_release:
             kinds.add("gpu-chart")

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from edge.fleet import _architectures, _bundle_checks, _pins, distros, preflight, tools
-from edge.fleet._versions import with_bundled_channel
+from edge.fleet import bundle_checks, cpu_architectures, distros, pins, preflight, tools
+from edge.fleet.cluster_versions import with_bundled_channel
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
@@ -63,11 +63,11 @@ def findings(
     checks = (_system, _preflight, _clock, _resources, _network, _data, _certificates, _gpu, _cluster, _versions)
     results = [finding for check in checks for finding in check(fleet, site, answers, now)]
     results += _images(site, answers)
-    for name, words, fix in _bundle_checks.problems(desired, answers) if desired else ():
+    for name, words, fix in bundle_checks.problems(desired, answers) if desired else ():
         results = [finding for finding in results if (finding.check, finding.level) != (name, "ok")]
         results.append(Finding(name, "problem", words, fix))
     os = fact_value(answers, "OsRelease")
-    if os and (mismatch := _architectures.mismatch(architectures or {}, os["arch"])):
+    if os and (mismatch := cpu_architectures.mismatch(architectures or {}, os["arch"])):
         results.append(Finding("architecture", "problem", *mismatch))
     return results
 
@@ -221,10 +221,10 @@ def _certificates(fleet: Fleet, site: Site, answers: Answers, now: datetime.date
 
 def _images(site: Site, answers: Answers) -> Findings:
     ctr = distros.of(site).ctr
-    for warning, command in _pins.superseded(fact_value(answers, "PinnedImages") or {}, ctr):
+    for warning, command in pins.superseded(fact_value(answers, "PinnedImages") or {}, ctr):
         yield Finding("images", "warning", warning, command)
     version = (fact_value(answers, "ContainerRuntimes") or {}).get("containerd", "")
-    if ctr.startswith("ctr ") and _pins.ignores_pins(version):  # K3s and MicroK8s have their own containerd
+    if ctr.startswith("ctr ") and pins.ignores_pins(version):  # K3s and MicroK8s have their own containerd
         message = f"containerd {version} ignores pins, so the kubelet may delete the task image between runs"
         yield Finding("images", "warning", message, "upgrade containerd, or set the chart's tasks.prePull")
 

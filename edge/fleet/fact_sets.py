@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from edge.fleet import _smoke_data, _task_gpus, tools
+from edge.fleet import smoke_data, task_gpus, tools
 from edge.fleet.config import serving_config
-from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
+from edge.fleet.deploys import k3s_files, ownership, renewal, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s
-from edge.fleet.facts import _pins, _system_images, certificates, cluster, gpu, network, release, runtime, system
+from edge.fleet.facts import certificates, cluster, gpu, network, pins, release, runtime, system, system_images
 from edge.fleet.facts.survey import Part
 from edge.fleet.operations import gpu_test
 from edge.fleet.operations.gpu import RUNTIME_MARKER
@@ -30,7 +30,7 @@ def survey(wanted: DesiredState) -> list[Part]:
         (release.Blobs, {}),
         (release.HelmVersion, {}),
         (release.Images, {"ctr": wanted.distro.ctr}),
-        (_pins.PinnedImages, {"ctr": wanted.distro.ctr}),
+        (pins.PinnedImages, {"ctr": wanted.distro.ctr}),
         (certificates.CertificateEnds, {"paths": " ".join(wanted.distro.certificates)}),
         (cluster.Nodes, {"kubectl": wanted.kubectl}),
     ]
@@ -39,7 +39,7 @@ def survey(wanted: DesiredState) -> list[Part]:
         parts += [(cluster.K3sState, {})]
     elif site.distro == "microk8s":
         parts += [(cluster.SnapState, {"snap": "microk8s"}), (cluster.MicroK8sState, {})]
-        parts += [(_system_images.SystemImages, {"addons": " ".join(site.kubernetes.addons)})]
+        parts += [(system_images.SystemImages, {"addons": " ".join(site.kubernetes.addons)})]
     if site.gpu.count:
         parts += [(gpu.NvidiaGpus, {}), (gpu.ContainerToolkit, {}), (system.BootId, {})]
     if wanted.has_release:
@@ -109,7 +109,7 @@ def _objects(desired: DesiredState, namespace: str, *names: str) -> list[Part]:
 
 def _of_release(desired: DesiredState) -> list[Part]:
     site = desired.site
-    namespaces = [f"namespace/{site.namespace}"] + ([f"namespace/{PLUGIN}"] if _task_gpus.are_used(site) else [])
+    namespaces = [f"namespace/{site.namespace}"] + ([f"namespace/{PLUGIN}"] if task_gpus.are_used(site) else [])
     own = [f"secret/{JOIN_SECRET}", f"secret/{IDENTITY_SECRET}"] + ([f"configmap/{POLICY}"] if desired.policy else [])
     if token := serving_config.token_secret(desired.parsed_values):
         own += [f"secret/{token[0]}"]
@@ -119,7 +119,7 @@ def _of_release(desired: DesiredState) -> list[Part]:
         secret = {"namespace": site.namespace, "secret": proxy.secret, "key": proxy.key}
         parts += [(cluster.SecretDigest, {"kubectl": desired.kubectl, **secret})]
     parts += [(system.TextOf, {"path": f"{tools.HOME}/values-{site.release_name}.yaml"})]
-    if _task_gpus.are_used(site):
+    if task_gpus.are_used(site):
         parts += _objects(desired, "default", "runtimeclass/nvidia")
         plugin = {"helm": desired.helm, "release": PLUGIN, "namespace": PLUGIN}
         parts += [(release.HelmRelease, plugin)]
@@ -138,9 +138,9 @@ def _files(desired: DesiredState) -> list[str]:
     if desired.has_release:
         files += [f"{tools.HOME}/values-{site.release_name}.yaml"]
     if site.distro != "existing":
-        files += [_renewal.SERVICE_FILE, _renewal.TIMER_FILE]
+        files += [renewal.SERVICE_FILE, renewal.TIMER_FILE]
     if site.smoke_data:
-        files += [_smoke_data.FILE]
+        files += [smoke_data.FILE]
     if tcp.is_tuned(site):
         files += [tcp.SYSCTL]
     if site.distro == "k3s":
@@ -151,7 +151,7 @@ def _files(desired: DesiredState) -> list[str]:
         if airgap := desired.first("k3s-images"):
             files += [f"{k3s.IMAGES}/{airgap.name}"]
     if site.distro == "microk8s":
-        files += _ownership.PREFERRED_LAUNCH_CONFIGURATIONS
-    if _task_gpus.are_used(site):
+        files += ownership.PREFERRED_LAUNCH_CONFIGURATIONS
+    if task_gpus.are_used(site):
         files += [RUNTIME_MARKER, gpu_test.MARKER, f"{tools.HOME}/values-{PLUGIN}.yaml"]
     return files

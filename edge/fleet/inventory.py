@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import _ssh_settings
+from edge.fleet import ssh_settings
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import Site
 from edge.fleet.desired_state import DesiredState
@@ -33,7 +33,7 @@ Host *
 
 def ssh_config(fleet: Fleet) -> str:
     """Return an OpenSSH configuration with one ``Host`` block per site id."""
-    return "\n\n".join([*map(_ssh_settings.block, fleet.sites), COMMON])
+    return "\n\n".join([*map(ssh_settings.block, fleet.sites), COMMON])
 
 
 def _own_configs(fleet: Fleet) -> dict[str, str]:
@@ -45,7 +45,7 @@ def _own_configs(fleet: Fleet) -> dict[str, str]:
     through = [site for site in fleet.sites if site.id in hops]
     return {
         site.id: "\n\n".join(
-            [_ssh_settings.block(site), *(_ssh_settings.block(hop) for hop in through if hop is not site), COMMON]
+            [ssh_settings.block(site), *(ssh_settings.block(hop) for hop in through if hop is not site), COMMON]
         )
         for site in fleet.sites
     }
@@ -64,7 +64,7 @@ def hosts(fleet: Fleet, wanted: Mapping[str, DesiredState], config: Path) -> lis
 
 def host_data(site: Site, wanted: DesiredState, config: Path) -> dict[str, Any]:
     """One host's data."""
-    return _ssh_settings.host_data(site, _folder(config) / site.id) | {"fedfleet": wanted.to_dict()}
+    return ssh_settings.host_data(site, _folder(config) / site.id) | {"fedfleet": wanted.to_dict()}
 
 
 def write_ssh_config(fleet: Fleet, directory: Path) -> Path:

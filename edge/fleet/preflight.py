@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
-from edge.fleet import _versions
+from edge.fleet import cluster_versions
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
 from edge.fleet.distros import k3s, microk8s
@@ -82,9 +82,9 @@ def _problems(site: Site, answers: Mapping[str, Any], remote_hosts: Iterable[str
     if host["lacks_selinux_policy"] and site.distro == "k3s":
         yield "selinux", "SELinux is enforcing, and the policy for K3s is missing", "install the package k3s-selinux"
     channel = site.kubernetes.channel
-    if site.distro == "microk8s" and host.get("has_sudo_rs") and _versions.is_before(channel, (1, 35)):
+    if site.distro == "microk8s" and host.get("has_sudo_rs") and cluster_versions.is_before(channel, (1, 35)):
         message = f"the host has sudo-rs, with which MicroK8s {channel} cannot start; 1.35 and later can"
-        yield "sudo", message, f"set {_versions.KEYS['microk8s']} to {_versions.NEW_FLEET['microk8s']}"
+        yield "sudo", message, f"set {cluster_versions.KEYS['microk8s']} to {cluster_versions.NEW_FLEET['microk8s']}"
     if missing := host.get("missing_controllers"):
         options = " ".join(f"cgroup_enable={name}" for name in missing)
         fix = f"add {options} to the kernel's command line (Raspberry Pi: /boot/firmware/cmdline.txt), and reboot"

@@ -9,7 +9,7 @@ from typing import Any
 
 import tomli_w
 
-from edge.fleet import _smoke_data
+from edge.fleet import smoke_data
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
 
@@ -46,7 +46,7 @@ def text_for(run_file: Path, sites: Sequence[str]) -> str:
         quorum=_at_most(config.round.quorum, len(chosen)),
     )
     tables = _without_none(dataclasses.replace(config, round=rounds).to_dict())
-    if config.run.dataset == _smoke_data.NAME:
+    if config.run.dataset == smoke_data.NAME:
         tables.setdefault("secagg", False)
     return tomli_w.dumps(tables)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.fleet import _task_gpus
+from edge.fleet import task_gpus
 from edge.fleet.config.site_config import GpuConfig, Site
 from edge.fleet.manifest import BLOBS, Image
 from edge.fleet.skew import numbers
@@ -57,7 +57,7 @@ def select(site: Site, images: tuple[Image, ...], cuda: Mapping[str, CudaRequire
     Raises:
         ConfigError: If ``gpu.cuda`` matches none of the bundle's CUDA images.
     """
-    if not _task_gpus.are_used(site):
+    if not task_gpus.are_used(site):
         return images
     if site.gpu.vendor != "nvidia":
         images = tuple(image for image in images if image.reference not in cuda)
@@ -117,7 +117,7 @@ def problem(site: Site, values: Mapping[str, Any], version: str, available: Iter
             f"site {site.id} has no image for its task pods: add fl-site-torch to bundle.yaml with "
             "value: tasks.image, or set values.tasks.image"
         )
-    if _task_gpus.are_used(site) and image.rpartition("/")[2].startswith(("fl-site-torch:", "fl-site-torch@")):
+    if task_gpus.are_used(site) and image.rpartition("/")[2].startswith(("fl-site-torch:", "fl-site-torch@")):
         return (
             f"site {site.id} has GPUs, but its task image fl-site-torch supports only CPUs: add a GPU image such as "
             "fl-site-cuda to bundle.yaml with gpu: true (or value: tasks.image and only: gpu), or set gpu.count to 0"

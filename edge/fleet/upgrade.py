@@ -7,7 +7,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.release import InstalledParts
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, command, read_fact
 
 
@@ -18,4 +18,4 @@ def system_helm_removed() -> Commands:
         host.noop("helm is not ours")
         return
     path = "/usr/local/bin/helm"
-    yield command(f"{_owner_files.keep([path])} && rm -f {path} {tools.INSTALLED}/helm", timeout_s=30)
+    yield command(f"{owner_files.keep([path])} && rm -f {path} {tools.INSTALLED}/helm", timeout_s=30)

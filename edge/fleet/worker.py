@@ -35,15 +35,15 @@ from pyinfra.api.state import BaseStateCallback, State  # noqa: E402
 from pyinfra.connectors import util as connectors  # noqa: E402
 from pyinfra.context import ctx_host, ctx_state  # noqa: E402
 
-from edge.fleet import _conformance, _task_gpus, _versions, fact_sets, gate, placement  # noqa: E402
+from edge.fleet import cluster_versions, conformance, fact_sets, gate, placement, task_gpus  # noqa: E402
 from edge.fleet.config.proxy_config import read_credentials  # noqa: E402
-from edge.fleet.deploys import _gpu_pod, collection, removal, site  # noqa: E402
+from edge.fleet.deploys import collection, gpu_pod, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
-from edge.fleet.facts import _machine  # noqa: E402
+from edge.fleet.facts import machine  # noqa: E402
 from edge.fleet.facts.cluster import Nodes  # noqa: E402
 from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
-from edge.fleet.operations import _owner_files  # noqa: E402
+from edge.fleet.operations import owner_files  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
 from edge.fleet.transfer import FAILURE, _privileges  # noqa: E402
 from fl.system.machine import portable  # noqa: E402
@@ -174,7 +174,7 @@ class Worker:
 
     def _detect(self, host: Host, kubectls: list[str], directories: list[str]) -> dict[str, Any]:
         self._log_in(host)
-        return self._collect_facts(host, _machine.parts(kubectls, directories), SURVEY_TIMEOUT_S)
+        return self._collect_facts(host, machine.parts(kubectls, directories), SURVEY_TIMEOUT_S)
 
     def _survey(self, host: Host) -> dict[str, Any]:
         desired = self._connect(host)
@@ -195,7 +195,7 @@ class Worker:
     def _stage(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
         desired = DesiredState.from_dict(host.data.get("fedfleet"))
-        if warning := _versions.upgrade_warning(desired, answers):
+        if warning := cluster_versions.upgrade_warning(desired, answers):
             host.connector_data[_ON_WARNING](warning)
         before = {"good_revision": gate.good_revision(answers, desired), "is_enrolled": gate.is_enrolled(answers)}
         return self._run(host, site.stage, requires_task_image=True) | before
@@ -218,19 +218,19 @@ class Worker:
     def _test_conformance(self, host: Host) -> dict[str, Any]:
         desired = self._connect(host)
         # A server is rolled out before its agents, which need its token.
-        awaits_agent = _task_gpus.are_on_agents(desired.site) and not self._offers_gpus(host, desired)
-        line = _conformance.command(desired, checks_gpu=desired.site.gpu.test and not awaits_agent)
-        timeout_s = _conformance.timeout_s(desired) + 2 * _conformance.GRACE_S
+        awaits_agent = task_gpus.are_on_agents(desired.site) and not self._offers_gpus(host, desired)
+        line = conformance.command(desired, checks_gpu=desired.site.gpu.test and not awaits_agent)
+        timeout_s = conformance.timeout_s(desired) + 2 * conformance.GRACE_S
         host.connector_data[STEP] = "the conformance test"
         host.connector_data[ON_STEP]("cluster: run the conformance test")
         _, output = host.run_shell_command(line, _timeout=timeout_s, **_privileges(host))
-        verdict = _conformance.read_verdict(output.stdout_lines, output.stderr_lines)
+        verdict = conformance.read_verdict(output.stdout_lines, output.stderr_lines)
         if awaits_agent:
             remark = "gpu: not checked: no node offers a GPU yet; fix: roll out the agents, and then this site again"
             verdict = dataclasses.replace(verdict, remarks=[*verdict.remarks, remark])
         if verdict.outcome == "unavailable" and desired.site.gpu.count:
             node, _warning = placement.node_name(desired, self._survey(host))
-            self._run(host, _gpu_pod.run, desired=desired, node=node)
+            self._run(host, gpu_pod.run, desired=desired, node=node)
         return dataclasses.asdict(verdict)
 
     def _examine(self, host: Host, authorities: str = "") -> dict[str, Any]:
@@ -309,7 +309,7 @@ class Worker:
     def _offers_gpus(self, host: Host, desired: DesiredState) -> bool:
         answers = self._collect_facts(host, [(Nodes, {"kubectl": desired.kubectl})], SURVEY_TIMEOUT_S)
         nodes = gate.fact_value(answers, "Nodes") or ()
-        return any(node["devices"].get(_task_gpus.resource(desired.site)) for node in nodes)
+        return any(node["devices"].get(task_gpus.resource(desired.site)) for node in nodes)
 
     def _kept_copies(self, host: Host, earlier_operations: set[str]) -> list[str]:
         """Return the lines in which this request's operations announced a copy of an owner's file."""
@@ -317,7 +317,7 @@ class Worker:
         for key, data in self.state.ops[host].items():
             if key not in earlier_operations and data.operation_meta.is_complete():
                 lines.update(data.operation_meta.stdout_lines)
-        return sorted(line for line in lines if line.startswith(_owner_files.ANNOUNCEMENT))
+        return sorted(line for line in lines if line.startswith(owner_files.ANNOUNCEMENT))
 
     def _failure_result(self, host: Host, error: Exception) -> dict[str, str]:
         """Convert an exception into a failure result. Never raises, so that every request gets a reply."""

@@ -8,8 +8,8 @@ import json
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from edge.datasets import mount_record
 from edge.link.status import Status
+from edge.owner.datasets import mount_record
 from fl.errors import FLError
 from fl.system.files import disk
 from fl.system.processes import liveness
@@ -59,7 +59,7 @@ class Health:
         await send({"type": "http.response.body", "body": body if scope["method"] != "HEAD" else b""})
 
     async def _run_conformance(self, authorization: bytes) -> tuple[dict[str, Any], int]:
-        from edge.status import _conformance
+        from edge.status import conformance
 
         home = self._status.home
         token = home.conformance_token.read_bytes() if home.conformance_token.exists() else b""
@@ -67,8 +67,8 @@ class Health:
             return {"status": "the test needs conformance.token from the site's identity Secret"}, 401
         try:
             checks = await asyncio.to_thread(
-                _conformance.run, home, _conformance.ConformanceOptions(timeout_s=_CONFORMANCE_S)
+                conformance.run, home, conformance.ConformanceOptions(timeout_s=_CONFORMANCE_S)
             )
         except FLError as err:
             return {"status": err.message_with_hint}, 503
-        return _conformance.as_document(checks), 200
+        return conformance.as_document(checks), 200

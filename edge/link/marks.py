@@ -1,4 +1,4 @@
-"""Keeps comparing the site with the marks that the centre keeps (``edge.egress.ledger_guard``), while the link runs."""
+"""Keeps comparing the site with the marks that the centre keeps (``edge.owner.egress.ledger_guard``), while the link runs."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 
 from edge.connection.channel import Channel
-from edge.egress import ledger_guard
 from edge.link.status import TICK_S, Status
-from edge.spool import _standby
+from edge.owner.egress import ledger_guard
+from edge.spool import standby
 from fl.errors import FLError
 from fl.link import marks
 
@@ -19,7 +19,7 @@ async def watch(channel: Channel) -> None:
     """Detect a state directory that is restored while the site runs. Runs until cancelled."""
     compared = None
     while True:
-        await asyncio.sleep(_standby.interval_s(channel.home, TICK_S))
+        await asyncio.sleep(standby.interval_s(channel.home, TICK_S))
         both = channel.kept_marks, ledger_guard.marks_for_centre(channel.home)
         if both != compared:
             with contextlib.suppress(FLError):  # a full disk, which also stops all replies

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from edge import egress
 from edge.connection.centre import CentreClient, Response, is_final
 from edge.connection.channel import LostError
 from edge.connection.files import Files
-from edge.egress import _pause
 from edge.link.status import Status
+from edge.owner import egress
+from edge.owner.egress import site_pause
 from edge.request import SiteRequest
 from fl.causes import Reason
 from fl.errors import NotNowError, RefusedError
@@ -43,7 +43,7 @@ class PolicyCheck:
         Raises:
             RefusedError: If the owner's policy or the free disk space does not allow it.
         """
-        _pause.check(self._status.home)
+        site_pause.check(self._status.home)
         limits = self._centre.limits
         limits.check_new_work()
         self._files.admit(envelope)

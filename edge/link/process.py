@@ -15,18 +15,18 @@ from typing import Any
 
 import uvicorn
 
-from edge.connection._tasks import cancel_all
 from edge.connection.centre import CentreClient
 from edge.connection.channel import Channel
 from edge.connection.files import Files
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
+from edge.connection.tasks import cancel_all
 from edge.home import Home, split_address
-from edge.link import _clearance, _upkeep, marks, trust
-from edge.link._activity import ActivityReporter
-from edge.link.direct.direct_outbox import DirectOutbox
-from edge.link.direct.exchange import Exchange
+from edge.link import clearance, marks, trust, upkeep
+from edge.link.activity import ActivityReporter
+from edge.link.exchange import Exchange
 from edge.link.health import Health
+from edge.link.outbox import DirectOutbox
 from edge.link.renewal import Renewal
 from edge.link.status import Status
 from edge.link.superlink.endpoint import FORWARDED_HEADERS, Endpoint
@@ -100,7 +100,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         centre,
         files,
         limit_bytes=site.outbox_mib * MIB,
-        clearance_for=functools.partial(_clearance.Clearance, home, site),
+        clearance_for=functools.partial(clearance.Clearance, home, site),
         on_change=lambda: status.change(),
     )
     # The controller reads the policy in its own threads, so it has its own cache.
@@ -132,8 +132,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         trust.follow(home, centre, on_message=log.info),
         status.write_forever(),
         status.report_forever(),
-        _upkeep.log_daily(home),
-        _clearance.watch_kept_work(home, site, answered_messages),
+        upkeep.log_daily(home),
+        clearance.watch_kept_work(home, site, answered_messages),
         marks.watch(channel),
         endpoint.stand_in.run(),
         controller.run(),

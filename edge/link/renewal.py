@@ -10,7 +10,7 @@ from cryptography import x509
 
 from edge.connection.certificate import ends_s, read_key
 from edge.connection.channel import JITTER, Channel
-from edge.spool import _standby
+from edge.spool import standby
 from fl.errors import FLError
 from fl.link import identity, link_pb2
 from fl.link.bundle import check_certificates
@@ -62,7 +62,7 @@ class Renewal:
                 await asyncio.sleep(delay_s * JITTER.uniform(0.5, 1))
                 failures += 1
             # Poll instead of sleeping until the due time, because the wall clock may be adjusted.
-            await asyncio.sleep(_standby.interval_s(self._channel.home, POLL_S))
+            await asyncio.sleep(standby.interval_s(self._channel.home, POLL_S))
 
     def _is_due(self) -> bool:
         if self._jumps.poll():

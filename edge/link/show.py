@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.approvals import current_run
-from edge.egress import _pause
 from edge.home import Home
-from edge.link import _upkeep
-from edge.link._site_status import SiteStatus
+from edge.link import upkeep
+from edge.link.site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
+from edge.owner.approvals import current_run
+from edge.owner.egress import site_pause
 from edge.reports import policy_report
-from edge.spool import _standby
-from edge.status import _isolation, _kept, _round_times, crashes, devices, pod_usage, probe, refused_images
+from edge.spool import standby
+from edge.status import crashes, devices, isolation, loaded_run, pod_usage, probe, refused_images, round_times
 from fl.config import to_dict
 from fl.config.records import as_record
 from fl.console import human_bytes, human_seconds
@@ -50,28 +50,28 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "state": "stopped", "waits_for": "fl site run: the link has stopped"}
     if is_full:
         status = {**status, "waits_for": f"{_NO_SPACE}; free some space in {home.path}"}
-    stopped = [name for name in (_standby.RUNNER, _standby.SUPERNODE) if _standby.marker(home, name).exists()]
+    stopped = [name for name in (standby.RUNNER, standby.SUPERNODE) if standby.marker(home, name).exists()]
     if stopped and status["state"] != "stopped":
         status = {**status, "standby": stopped}
     if site.pods is not None:
         status = {**status, "pod_usage": [to_dict(run) for run in pod_usage.read(home)]}
-    if rounds := _round_times.read(home):
+    if rounds := round_times.read(home):
         status = {**status, "round_times": [to_dict(saved) for saved in rounds]}
-    if status["state"] != "stopped" and _standby.RUNNER not in stopped:
-        status = {**status, **_kept.read(home)}
-    warnings = policy_report.warnings(home) + _upkeep.warnings(home, now_s)
-    if paused_s := _pause.since_s(home):
+    if status["state"] != "stopped" and standby.RUNNER not in stopped:
+        status = {**status, **loaded_run.read(home)}
+    warnings = policy_report.warnings(home) + upkeep.warnings(home, now_s)
+    if paused_s := site_pause.since_s(home):
         status = {**status, "paused_since_s": paused_s}
     if status.get("run_id") and current_run.find(home, status["run_id"]) is None:
         status = {**status, "run_id": None}
-    if _isolation.is_unenforced(home, site):
-        warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
+    if isolation.is_unenforced(home, site):
+        warnings.append(f"{isolation.UNENFORCED}; {isolation.FIX}")
     for image, reason in refused_images.read(home, site).items():
         warnings.append(f"the image {image} is refused: {reason}")
     if site.notify:
-        from edge.status import _deliveries
+        from edge.status import deliveries
 
-        warnings += _deliveries.warnings(home, site, is_running=status["state"] != "stopped")
+        warnings += deliveries.warnings(home, site, is_running=status["state"] != "stopped")
     return {**status, "gpus": gpus, "gpu_problem": problem, "warnings": warnings}
 
 
@@ -84,7 +84,7 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         ("waits for", status.waits_for or "nothing"),
     ]
     if status.paused_since_s:
-        found.append(("paused", f"{_pause.describe(status.paused_since_s)} To continue: fl site resume"))
+        found.append(("paused", f"{site_pause.describe(status.paused_since_s)} To continue: fl site resume"))
     if status.standby:
         found.append(
             ("standby", f"{' and '.join(crashes.NAMES.get(it, it) for it in status.standby)} stopped until needed")
@@ -126,7 +126,7 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         found.append(
             ("hung" if crash.is_hang else "crashed", f"{ago} ago, the {crash.process} {crash.reason}{times}{log}")
         )
-    found += [("round time", _round_times.describe(saved)) for saved in status.round_times]
+    found += [("round time", round_times.describe(saved)) for saved in status.round_times]
     found += [("not kept", f"the process of run {run}: {reason}") for run, reason in status.not_kept.items()]
     if status.gpu_held_by:
         found.append(("GPU held by", f"run {status.gpu_held_by}, also between its requests (idle_s)"))

@@ -14,20 +14,20 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from edge import approvals, closed_policy, datasets
-from edge.approvals import _identity
 from edge.connection import certificate
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.connection.schedule import midnight_s
-from edge.datasets import mount_record
-from edge.egress import _pause, ledger_guard
-from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
-from edge.link import _upkeep
-from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
-from edge.spool import _standby
-from edge.status import _isolation, _pending_pod, crashes, devices, refused_images
+from edge.link import upkeep
+from edge.link.site_status import Failure, LinkStatus, OutboxStatus, UsageToday
+from edge.owner import approvals, closed_policy, datasets
+from edge.owner.approvals import dataset_identity
+from edge.owner.datasets import mount_record
+from edge.owner.egress import ledger_guard, site_pause
+from edge.owner.egress.serving import ServingLog
+from edge.spool import standby
+from edge.status import crashes, devices, isolation, pending_pod, refused_images
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.identity import describe_clock_skew
@@ -41,7 +41,7 @@ from fl.system.files import disk, write_atomic
 from fl.system.machine.clock import Jumps
 
 if TYPE_CHECKING:  # fl site status reads the file, and should not import Flower
-    from edge.link.direct.direct_outbox import DirectOutbox
+    from edge.link.outbox import DirectOutbox
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ class Status:
         self._pending_key: tuple[int, ...] = ()
         self._changed = asyncio.Event()
         self.has_requests = asyncio.Event()
-        """Set when ``edge.link._activity`` may have something new to report."""
+        """Set when ``edge.link.activity`` may have something new to report."""
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -220,7 +220,7 @@ class Status:
         policy.now()
         if policy.error:
             return "a valid policy file" + (f": {policy.error}" if private else "")
-        closed = _pause.REASON if _pause.since_s(self.home) else ledger_guard.wait_reason(self.home)
+        closed = site_pause.REASON if site_pause.since_s(self.home) else ledger_guard.wait_reason(self.home)
         closed = closed or self.centre.limits.closed()
         if closed:
             return with_tag(f"the owner's limits: {closed}", Tag.AWAITS_LIMITS)
@@ -228,7 +228,7 @@ class Status:
             return with_tag(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Tag.AWAITS_UPLOAD)
         if time.time() - self.node_seen_s > 60:
             return with_tag("the SuperNode to call", Tag.AWAITS_SUPERNODE)
-        pod = _pending_pod.read(self.home)
+        pod = pending_pod.read(self.home)
         awaited = pod.by_task or pod.by_reservation
         if private and awaited in AWAITED:  # the centre shows this with the run, because the site itself is healthy
             return f"{AWAITED[awaited]}, for a task's pod"
@@ -312,11 +312,11 @@ class Status:
             ledger_marks=ledger_guard.marks_for_centre(self.home),
             serving=self._served(),
             crashes=self._crashes(self.centre.channel.clock_offset_s),
-            approval_ends_s=_upkeep.approval_ends_s(self.home, time.time()),
+            approval_ends_s=upkeep.approval_ends_s(self.home, time.time()),
             disk_bytes=self._disk_bytes(),
             clock_ahead_s=-round(self.centre.channel.clock_offset_s),
-            lacks_room=bool(_pending_pod.read(self.home).by_reservation),
-            lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),
+            lacks_room=bool(pending_pod.read(self.home).by_reservation),
+            lacks_task_isolation=isolation.is_unenforced(self.home, self.site),
             has_refused_image=bool(refused_images.read(self.home, self.site)),
         )
 
@@ -329,7 +329,7 @@ class Status:
     def _datasets(self) -> tuple[OfferedDataset, ...]:
         """Return what the owner has declared about the datasets; nothing if the file is invalid."""
         if self.home.datasets.exists():  # an editor may be replacing it
-            _identity.notice(self.home)  # a removal by hand or in a ConfigMap counts without a request
+            dataset_identity.notice(self.home)  # a removal by hand or in a ConfigMap counts without a request
         policy = self.centre.limits.policy.now()
         try:
             offered = datasets.offered(self.home, self.site)
@@ -376,7 +376,7 @@ class Status:
                 if shape != before:
                     self.change()
                 before, wrote_at, wrote_outbox = shape, time.monotonic(), status["outbox"]
-            await asyncio.sleep(_standby.interval_s(self.home, TICK_S))
+            await asyncio.sleep(standby.interval_s(self.home, TICK_S))
 
     async def report_forever(self) -> None:
         """Report to the centre after each change and every minute, until cancelled."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.home import Home
-from edge.spool import _standby
+from edge.spool import standby
 from fl.errors import FLError
 from fl.link import link_pb2
 from fl.secagg.roster import read_roster
@@ -25,7 +25,7 @@ async def follow(home: Home, centre: CentreClient, *, on_message: Callable[[str]
     while True:
         announced_version = centre.channel.roster_version
         if announced_version <= requested_version:
-            await asyncio.sleep(_standby.interval_s(home, POLL_S))
+            await asyncio.sleep(standby.interval_s(home, POLL_S))
             continue
         try:
             async with centre.channel.calling() as stub:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Container, Mapping
 from typing import Any
 
-from edge.datasets import Dataset
+from edge.owner.datasets import Dataset
 from edge.reports.openings import OPENINGS
 from fl.policy import upgrade
 

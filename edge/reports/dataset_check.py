@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from edge.datasets import CONTAINS, Dataset, data_mounts, inside
-from edge.datasets._hints import how_to_declare
-from edge.datasets.dataset_paths import overlap, path_problem
 from edge.home import Home
+from edge.owner.datasets import CONTAINS, Dataset, data_mounts, inside
+from edge.owner.datasets.dataset_paths import overlap, path_problem
+from edge.owner.datasets.hints import how_to_declare
 from edge.reports import policy_report
 from fl.config import to_dict, unknown
 from fl.config.names import printable

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge.egress.export import Selection
-from edge.egress.reader import Finding, Progress
 from edge.home import Home
-from edge.reports import _egress_page
-from edge.reports._egress_page import Budget as Budget
+from edge.owner.egress.export import Selection
+from edge.owner.egress.reader import Finding, Progress
+from edge.reports import egress_page
+from edge.reports.egress_page import Budget as Budget
 from fl.errors import ConfigError
 from fl.system.files import write_atomic
 
@@ -33,6 +33,6 @@ def write(
             f"--out is {out}, must be a file in an existing directory other than {home.egress}",
             hint="--out site-report.html",
         )
-    report = _egress_page.render(home, period, progress, states=states)
+    report = egress_page.render(home, period, progress, states=states)
     write_atomic(out, report.html.encode(errors="replace"), mode=0o600)
     return report.open_findings

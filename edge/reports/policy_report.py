@@ -11,11 +11,11 @@ import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from edge import closed_policy, datasets
-from edge.datasets import Dataset
-from edge.datasets._hints import how_to_declare
-from edge.egress import ledger_guard
 from edge.home import Home
+from edge.owner import closed_policy, datasets
+from edge.owner.datasets import Dataset
+from edge.owner.datasets.hints import how_to_declare
+from edge.owner.egress import ledger_guard
 from edge.reports import openings
 from edge.status.usage import Usage
 from fl.config import DOCUMENTED_KEYS, to_dict

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from edge.egress import ledger_guard, ledgers, spending
-from edge.egress.log import read_head
 from edge.home import Home
-from edge.reports._privacy_budget import BudgetSummary, budget_summary, dataset_budgets, has_logged_unprotected
+from edge.owner.egress import ledger_guard, ledgers, spending
+from edge.owner.egress.log import read_head
+from edge.reports.privacy_budget import BudgetSummary, budget_summary, dataset_budgets, has_logged_unprotected
 from fl.config import check_range, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, RefusedError

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from edge.runner.warm import threads
+from edge.runner.executors.warm import threads
 
 # Must run before NumPy is imported, which would otherwise start one thread per core.
 original_threads = threads.limit_to_one()
@@ -18,11 +18,11 @@ if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
 
 from edge.home import SiteFile  # noqa: E402
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
-from edge.runner.warm.channel import Channel  # noqa: E402
-from edge.runner.warm.executor import Executor  # noqa: E402
-from edge.runner.warm.place import Place  # noqa: E402
-from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
-from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
+from edge.runner.executors.warm.channel import Channel  # noqa: E402
+from edge.runner.executors.warm.executor import Executor  # noqa: E402
+from edge.runner.executors.warm.place import Place  # noqa: E402
+from edge.runner.executors.warm.zygote import fork_and_serve  # noqa: E402
+from edge.runner.executors.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
@@ -50,10 +50,10 @@ def main() -> int:
 
 def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
     """Run tasks in Kubernetes pods. Nothing is forked, so this process needs no torch and tasks cannot access it."""
-    from edge.runner._conformance import pods as conformance
-    from edge.runner.pods.cluster import Cluster
-    from edge.runner.pods.config import PodConfig
-    from edge.runner.pods.executor import PodExecutor
+    from edge.runner.conformance import pods as conformance
+    from edge.runner.executors.pods.cluster import Cluster
+    from edge.runner.executors.pods.config import PodConfig
+    from edge.runner.executors.pods.executor import PodExecutor
     from edge.runner.runner import Runner
 
     config, home = PodConfig.from_file(pods), arguments.home.path

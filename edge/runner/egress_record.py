@@ -6,14 +6,15 @@ import contextlib
 import json
 from pathlib import Path
 
-from edge import egress
-from edge.egress import _withheld
-from edge.egress.entries import record_withheld
 from edge.home import Home, SiteFile
+from edge.owner import egress
+from edge.owner.egress import withheld
+from edge.owner.egress.entries import record_withheld
 from edge.request import SiteRequest
-from edge.runner import _reply_texts, clientapp
-from edge.runner._withdrawal import WithdrawnError
+from edge.runner import reply_texts
+from edge.runner.task import clientapp
 from edge.runner.task_permit import TaskPermit
+from edge.runner.withdrawal import WithdrawnError
 from fl import disclosure
 from fl.causes import Reason
 from fl.errors import FLError
@@ -73,8 +74,8 @@ class EgressRecord:
             refusal=refused.text,
             error="" if self.refusal else reply.failure,
             is_from_app=self.is_from_app,
-            texts=_reply_texts.read(answered),
-            figures=_reply_texts.read_figures(answered),
+            texts=reply_texts.read(answered),
+            figures=reply_texts.read_figures(answered),
             study_id=self._permit.study_id if admission else refused.study,
             approval=self._approval(),
             selections=_selections(request),
@@ -84,7 +85,7 @@ class EgressRecord:
         refusal = refused.text or (release.refusal if release else "")
         # A masked update that has left can still be summed, although the site refuses the remaining stages.
         if refusal and (request.job is None or request.job.request.stage in ("agree", "unmask")):
-            _withheld.note_open_sums(self._home, refusal, run_id=request.run_id)
+            withheld.note_open_sums(self._home, refusal, run_id=request.run_id)
 
     def log_withdrawal(self, withdrawal: WithdrawnError) -> None:
         """Log that the task's result was withheld; raises ``StorageError``."""

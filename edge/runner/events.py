@@ -11,7 +11,7 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge.runner import clientapp
+from edge.runner.task import clientapp
 from fl import disclosure
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from edge import supernode
 from edge.home import Home, SiteFile
-from edge.runner import clientapp
-from edge.runner.clientapp import AppError
 from edge.runner.notifications import DownloadError, Notifications
-from edge.runner.outcome import MessageCancelledError
+from edge.runner.task import clientapp
+from edge.runner.task.clientapp import AppError
+from edge.runner.task.outcome import MessageCancelledError
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
 from fl.causes import Reason

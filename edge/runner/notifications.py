@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from edge.home import Home
-from edge.runner._heartbeat import Heartbeat, show_liveness
+from edge.runner.heartbeat import Heartbeat, show_liveness
 from edge.spool import datagrams
 from fl.causes import CausedError, Reason
 from fl.system.files.file_errors import writing

@@ -2,7 +2,7 @@
 
 import sys
 
-from edge.runner.pods.agent import main
+from edge.runner.executors.pods.agent import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -8,10 +8,10 @@ A task is the execution of one message. The loop is single-threaded, and the tas
 * *recorded*: the app is unpacked, the message's objects are written to the input file, the request is admitted
   (``edge.runner.task_permit``), and the executor runs the app. Every failure produces an error reply with a reason. If
   the message is cancelled, the task is killed, and nothing is stored or logged. If the owner withdraws access, the task
-  is killed too, and the reply is a refusal (``edge._permits``).
-* *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
+  is killed too, and the reply is a refusal (``edge.owner.permits``).
+* *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.state.app_state``).
 * *logged*: the reply has its permit and its entry in the egress log (``edge.runner.egress_record``), or else the task
-  is abandoned. A run file's slow reply is then stored for a resumed run (``edge.runner._kept_reply``).
+  is abandoned. A run file's slow reply is then stored for a resumed run (``edge.runner.state.stored_reply``).
 * *delivered*: the reply is in the outbox, and the context is stored.
 
 After a crash, the restarted runner first reads ``task.json``. It delivers the reply of a *logged* task, and an error
@@ -29,23 +29,24 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home
-from edge.runner import _kept_update, clientapp
-from edge.runner._answering import Answerer
-from edge.runner._idleness import Idleness
-from edge.runner._kept_runs import KeptRuns
-from edge.runner._sent_bases import SentBases
-from edge.runner._task_executor import TaskExecutor as TaskExecutor
-from edge.runner.app_state import without_stored_state
-from edge.runner.app_state_store import MIB, Store
+from edge.runner.answering import Answerer
 from edge.runner.egress_record import EgressRecord
 from edge.runner.events import TaskEvents
+from edge.runner.executors.interface import TaskExecutor as TaskExecutor
+from edge.runner.executors.loaded_runs import KeptRuns
+from edge.runner.idleness import Idleness
 from edge.runner.inbox_source import POLL_S, InboxSource
 from edge.runner.notifications import Notifications
-from edge.runner.outcome import MessageCancelledError
-from edge.runner.record import ClaimedTask, ClaimFile
-from edge.runner.site_state import Sweeper
+from edge.runner.state import stored_update
+from edge.runner.state.app_state import without_stored_state
+from edge.runner.state.app_state_store import MIB, Store
+from edge.runner.state.record import ClaimedTask, ClaimFile
+from edge.runner.state.sent_bases import SentBases
+from edge.runner.state.site_state import Sweeper
+from edge.runner.task import clientapp
+from edge.runner.task.outcome import MessageCancelledError
 from edge.runner.task_permit import TaskPermit
-from edge.status import _round_times
+from edge.status import round_times
 from fl.causes import Cause, Reason
 from fl.errors import StorageError
 from fl.flower.wire import messages
@@ -73,7 +74,7 @@ class Runner:
         self._work = home.path / "runner"
         self._log_line = say
         self._events = TaskEvents(home.path / TASKS_LOG, home.path / PRIVATE_LOG)
-        self._round_times = _round_times.Recorder(home)
+        self._round_times = round_times.Recorder(home)
         self._apps = self._work / "apps"
         self._received = self._work / "received.parcel"
         self._answered = self._work / "answered.parcel"
@@ -158,7 +159,7 @@ class Runner:
                 self._inbox.abandon(claimed.task, RESTARTED)
                 self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
         self._claim_file.clear()
-        _kept_update.clear_slots(self._home)
+        stored_update.clear_slots(self._home)
         # Do not reuse unpacked apps, because one app may have modified the files of another.
         shutil.rmtree(work, ignore_errors=True)
         self._apps.mkdir(mode=0o700, parents=True)

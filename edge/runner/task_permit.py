@@ -1,7 +1,7 @@
 """Admits one task under the owner's policy, derives what the task is given, and repeats the admission on demand.
 
-``edge.admission`` decides. The admitted request becomes a ``Permit`` (``edge._permits``), which the runner checks
-while the task runs, and which the link checks again before the reply leaves.
+``edge.owner.admission`` decides. The admitted request becomes a ``Permit`` (``edge.owner.permits``), which the runner
+checks while the task runs, and which the link checks again before the reply leaves.
 """
 
 from __future__ import annotations
@@ -14,19 +14,22 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge import datasets
-from edge._permits import store as permits
-from edge._permits.permit import Permit, Verdict
-from edge.admission import PRIVATE_WORK, Admission, admit
-from edge.approvals.gate import scope_of
-from edge.approvals.scope import ID_LENGTH, Scope
-from edge.egress import _pause, ledger_guard
 from edge.home import Home, SiteFile
+from edge.owner import datasets
+from edge.owner.admission import PRIVATE_WORK, Admission, admit
+from edge.owner.approvals.gate import scope_of
+from edge.owner.approvals.scope import ID_LENGTH, Scope
+from edge.owner.egress import ledger_guard, site_pause
+from edge.owner.permits import store as permits
+from edge.owner.permits.permit import Permit, Verdict
 from edge.request import SiteRequest
-from edge.runner import _cohort_holds, _reuse, clientapp, run_secrets
-from edge.runner._small_changes import ChangeCheck
-from edge.runner.clientapp import App
-from edge.runner.grant import Grant
+from edge.runner.executors import reuse
+from edge.runner.holds import cohort_holds
+from edge.runner.holds.small_changes import ChangeCheck
+from edge.runner.state import run_secrets
+from edge.runner.task import clientapp
+from edge.runner.task.clientapp import App
+from edge.runner.task.grant import Grant
 from edge.spool import studies
 from edge.status.usage import Usage
 from fl.errors import FLError, RefusedError, StorageError
@@ -76,7 +79,7 @@ class TaskPermit:
         """``None`` until the task is admitted."""
         self.node_config: Mapping[str, object] = {}
         """The admitted task's node config, with its dataset."""
-        self.reuse = _reuse.Reuse()
+        self.reuse = reuse.Reuse()
         """Whether the admitted task may share a process."""
         self.grant: Grant | None = None
         """The rights of the admitted task's custom code; ``None`` for a built-in task."""
@@ -144,7 +147,7 @@ class TaskPermit:
         run_config, previous_node_config = messages.configs_of(context)
         self._describe_request(app, run_config, job, configs)
         policy, admission = self._decide(app, configs)
-        self.reuse = _reuse.decide(self._site, policy, self.request, self._task.message_id, configs)
+        self.reuse = reuse.decide(self._site, policy, self.request, self._task.message_id, configs)
         self.hides_rows = not policy.shows_row_numbers
         node_config = self._node_config_for(app, admission, previous_node_config)
         self.node_config = node_config
@@ -170,16 +173,16 @@ class TaskPermit:
 
     def _decide(self, app: App, configs: Mapping[str, bytes]) -> tuple[Policy, Admission]:
         """Refuse the request, or create its permit."""
-        is_private = _reuse.is_private(self.request, self._task.message_id, configs)
+        is_private = reuse.is_private(self.request, self._task.message_id, configs)
         if self.request.needs_work_directory and is_private:
             raise RefusedError(PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         self.request = _with_confinement_needs(self.request, self._site, policy, app)
-        last_pause_ns = _pause.last_ns(self._home)  # before the decision, so that a pause during it is not missed
+        last_pause_ns = site_pause.last_ns(self._home)  # before the decision, so that a pause during it is not missed
         admission = admit(self._home, self._site, policy, self.request)
         if is_private:
             ledger_guard.check_budget(self._home, admission.access.budget)
-        _cohort_holds.check_waiting(self._home, policy, self.request, admission)
+        cohort_holds.check_waiting(self._home, policy, self.request, admission)
         self.admission = admission
         self._permit = Permit(
             request=self.request,
@@ -253,7 +256,7 @@ class TaskPermit:
         """Raise ``NotNowError`` if the task has refused a sum that the owner can approve, or ``StorageError``."""
         assert self.admission
         if release and release.exposure:
-            _cohort_holds.hold(self._home, self.request, self.admission, release.exposure)
+            cohort_holds.hold(self._home, self.request, self.admission, release.exposure)
 
     def store_for_reply(self, answered: Path, *, is_from_app: bool) -> None:
         """Store the permit without which the link sends no reply; raises ``StorageError``."""

@@ -8,20 +8,21 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge.approvals import _base
 from edge.home import Home, SiteFile
+from edge.owner.approvals import sent_base
 from edge.request import SiteRequest
-from edge.runner import clientapp, site_state
-from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
-from edge.runner._kept_update import UpdateKeeper
-from edge.runner._work_directory import WorkDirectory
-from edge.runner.app_state import AppState
-from edge.runner.app_state_store import Store
-from edge.runner.run_step import RunStep
+from edge.runner.state import site_state
+from edge.runner.state.app_state import AppState
+from edge.runner.state.app_state_store import Store
+from edge.runner.state.stored_reply import MESSAGE_TYPES, KeptReply
+from edge.runner.state.stored_update import UpdateKeeper
+from edge.runner.state.work_directory import WorkDirectory
+from edge.runner.task import clientapp
+from edge.runner.task.run_step import RunStep
+from edge.runner.task.task_state import TaskState
 from edge.runner.task_permit import TaskPermit
-from edge.runner.task_state import TaskState
-from edge.spool import _kept_replies
-from edge.status import _work_directories
+from edge.spool import stored_replies
+from edge.status import work_directories
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.flower.wire.work import work_of
@@ -109,7 +110,7 @@ class TaskStorage:
     def needed_base(self) -> Description | None:
         """Return the sent base that the task reads."""
         job = self._request.job
-        description = _base.of_request(self._request)
+        description = sent_base.of_request(self._request)
         return description if description and job and needs_base(job.request) else None
 
     def data_version(self) -> str | None:
@@ -133,8 +134,8 @@ class TaskStorage:
 
 def erase_run(home: Home, request: SiteRequest) -> None:
     """Erase the stored replies and updates, and the work directory, of a request's run; raises ``StorageError``."""
-    _kept_replies.erase_run(home, request.study.run)
-    _work_directories.erase_run(home, request.study.run or str(request.run_id))
+    stored_replies.erase_run(home, request.study.run)
+    work_directories.erase_run(home, request.study.run or str(request.run_id))
 
 
 def _digest_of(path: Path) -> str:

@@ -15,9 +15,9 @@ import logging
 import time
 from collections.abc import Callable
 
-from edge.connection._tasks import cancel_all
 from edge.connection.centre import CALL_S, CentreClient
 from edge.connection.channel import JITTER, LostError
+from edge.connection.tasks import cancel_all
 from edge.serving.controller import Controller
 from edge.serving.downloads import CentreRefusedError, download
 from fl.config.names import printable

@@ -25,7 +25,7 @@ from edge.serving.model import Model
 from edge.serving.overview import FeatureOverview, ModelOverview, Overview
 from edge.serving.rollout import FINAL_STATES, Installed, Reason, Rollout
 from edge.serving.servers import Poll, Servers
-from edge.spool import _standby
+from edge.spool import standby
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link.serving_report import _SCHEMA_WAIT, ServedModel, shortened, without_metrics
@@ -234,7 +234,7 @@ class Controller:
     def _interval_s(self, active_s: float) -> float:
         """Return the interval of a periodic check, which is longer at a site in standby that serves nothing."""
         is_serving = self._entries or (self._policy and self._policy.models)
-        return active_s if is_serving else _standby.interval_s(self._home, active_s)
+        return active_s if is_serving else standby.interval_s(self._home, active_s)
 
     def tick(self) -> None:
         """Poll the servers, make the transitions that are due, and update the model directory."""

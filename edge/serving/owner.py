@@ -9,9 +9,9 @@ import time
 
 from edge.home import Home
 from edge.serving import overview
-from edge.serving._summary import ServingSummary
 from edge.serving.model import _ACCEPT_REQUEST, RESET_REQUEST, ROLLBACK_REQUEST, directory_of
 from edge.serving.overview import ModelOverview
+from edge.serving.summary import ServingSummary
 from fl.config import names, unknown
 from fl.errors import ConfigError
 from fl.link.serving_report import ServedModel

@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from edge.egress import lost_state
 from edge.home import Home, SiteFile, split_address
+from edge.owner.egress import lost_state
 from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
 from fl.config import to_dict

@@ -3,7 +3,7 @@
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and only keeps the
 node online. No process listens on the network, except for the probes (``health`` in ``site.toml``), the runner's
 endpoint for task pods, and a model server or console that is not on loopback.
-An idle site keeps only the link (``_standby``). A revoked one is stopped, erased (``erasure``) and started again.
+An idle site keeps only the link (``standby``). A revoked one is stopped, erased (``erasure``) and started again.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from edge import supernode, upgrade
-from edge._shell import join_command
 from edge.enrolment import first_policy
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home, SiteFile
 from edge.link.superlink.local import local_certificate
 from edge.reports import policy_report
 from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
+from edge.shell import join_command
 from edge.site import site_log
-from edge.site._standby import Standby
 from edge.site.data_watch import DataWatch
+from edge.site.standby import Standby
 from edge.site.temporary import temporary_directory
 from edge.spool import revocation
 from edge.status.crashes import CrashLog
@@ -266,10 +266,10 @@ def _start(
         argv = python("edge.cluster", "--home", str(home.path), "--secret", site.identity_secret)
         start(SECRET_SYNC, argv, log=home.path / "keeper.log")
     if site.console.enabled:
-        argv = python("edge._console", str(home.path))
+        argv = python("edge.console", str(home.path))
         start("console", argv, log=home.path / "console.log", restart=_RESTART_FOREVER)
     if site.notify:
-        argv = python("edge._notify", "--home", str(home.path))
+        argv = python("edge.notify", "--home", str(home.path))
         start("notifier", argv, log=home.path / "notifier.log", restart=_RESTART_FOREVER)
     _wait(group, port, "the start of the link", say, tick)
     supernode.start(group, home, site, link_port=port, port=runtime_port)

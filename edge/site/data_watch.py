@@ -12,11 +12,11 @@ import threading
 import time
 from collections.abc import Callable
 
-from edge import datasets
-from edge.datasets import data_mounts, mount_record
-from edge.datasets.mount_record import MountRecord
 from edge.home import Home, SiteFile
-from edge.status import _conformance
+from edge.owner import datasets
+from edge.owner.datasets import data_mounts, mount_record
+from edge.owner.datasets.mount_record import MountRecord
+from edge.status import conformance
 from fl.errors import FLError, ProcessError
 from fl.system.handles import Closing
 
@@ -114,7 +114,7 @@ class DataWatch(Closing):
             return True
         # A run that waits for the missing data also counts as active, so only a task delays the restart without limit.
         is_overdue = waited_s > interval_s + MAX_RESTART_S
-        return not (_conformance.has_task(self._home) if is_overdue else _conformance.is_busy(self._home))
+        return not (conformance.has_task(self._home) if is_overdue else conformance.is_busy(self._home))
 
     def _store(self, record: MountRecord) -> None:
         with contextlib.suppress(FLError):  # a full disk makes the site unhealthy itself

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from edge._permits import store
-from edge._permits.withholding import Withheld
-from edge.egress._withheld import WithheldOutcome, note_open_sums
 from edge.home import Home
-from edge.runner.app_state_store import REPLY
-from edge.runner.record import ClaimFile
-from edge.spool import _kept_replies, revocation
+from edge.owner.egress.withheld import WithheldOutcome, note_open_sums
+from edge.owner.permits import store
+from edge.owner.permits.withholding import Withheld
+from edge.runner.state.app_state_store import REPLY
+from edge.runner.state.record import ClaimFile
+from edge.spool import revocation, stored_replies
 from edge.spool.inbox import Inbox
 from fl.errors import FLError
 from fl.flower.wire import heads, messages
@@ -74,7 +74,7 @@ def _unfinished(home: Home) -> Iterator[tuple[Withheld, WithheldOutcome]]:
             permit = store.read(home, store.path_of(home, message_id))
             _, run_id = ids_of(head)
             yield Withheld(home, permit, run_id, messages.type_of(head)), "interrupted"
-    for entry in _kept_replies.entries(home):
+    for entry in stored_replies.entries(home):
         permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
         yield Withheld(home, permit, entry.run_id, entry.message_type), "erased"
 

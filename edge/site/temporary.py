@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from edge.home import Home
-from edge.runner.warm.place import Place
+from edge.runner.executors.warm.place import Place
 from fl.system.files.file_errors import writing
 from fl.system.files.trees import remove_tree
 from fl.system.handles import open_descriptor

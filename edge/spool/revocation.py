@@ -16,7 +16,7 @@ import contextlib
 from pathlib import Path
 
 from edge.home import Home
-from edge.spool import _standby
+from edge.spool import standby
 from fl.system.files import sync_directory
 from fl.system.files.file_errors import writing
 
@@ -28,7 +28,7 @@ def note_revoked(home: Home) -> None:
     with writing(_pending(home)):
         _pending(home).touch(0o600)
         sync_directory(home.path)
-    _standby.notify(home)
+    standby.notify(home)
 
 
 def is_pending(home: Home) -> bool:

@@ -1,4 +1,4 @@
-"""The stored users of the owner's console, and the expiry of their tokens. ``edge._console.users`` changes them."""
+"""The stored users of the owner's console, and the expiry of their tokens. ``edge.console.users`` changes them."""
 
 from __future__ import annotations
 

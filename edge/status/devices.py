@@ -1,7 +1,7 @@
 """The devices (GPUs) that a site's task pods request, and those that its cluster offers.
 
-The runner queries the cluster (``edge.runner.pods.devices``) and writes ``devices.json``. The link reports the file's
-contents to the centre, and ``fl site status`` shows them to the owner.
+The runner queries the cluster (``edge.runner.executors.pods.devices``) and writes ``devices.json``. The link reports
+the file's contents to the centre, and ``fl site status`` shows them to the owner.
 """
 
 from __future__ import annotations

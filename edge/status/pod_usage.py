@@ -1,6 +1,7 @@
 """``pod-usage.json``: the measured usage and recommended requests of recent runs' task pods.
 
-The runner writes the file (``edge.runner.pods.sizing``) and ``fl site status`` shows it. The centre never gets it.
+The runner writes the file (``edge.runner.executors.pods.sizing``) and ``fl site status`` shows it. The centre never
+gets it.
 """
 
 from __future__ import annotations

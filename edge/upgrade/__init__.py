@@ -159,8 +159,8 @@ def _try_upgrading_studies(home: Home, say: Say) -> str:
 
 
 def _upgrade_studies(home: Home, say: Say) -> None:
-    from edge import datasets
-    from edge.approvals import _identity
+    from edge.owner import datasets
+    from edge.owner.approvals import dataset_identity
     from edge.upgrade import approvals, pending_studies
     from fl.policy.loader import Policy
 
@@ -168,6 +168,6 @@ def _upgrade_studies(home: Home, say: Say) -> None:
     rules = Policy.from_file(home.policy)
     home.site()
     datasets.declared(home)
-    _identity.observe(home)  # first, because the steps name each dataset by its random id in that history
+    dataset_identity.observe(home)  # first, because the steps name each dataset by its random id in that history
     approvals.upgrade(home, rules, say)
     pending_studies.upgrade(home, rules)

@@ -17,13 +17,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from edge import datasets
-from edge.approvals import _coverage, _gaps, _identity, logged_files, store
-from edge.approvals._records import Coverage
-from edge.approvals.store import Entry
-from edge.datasets import Dataset, _removals, dataset_edits
-from edge.egress.state import Entry as Event
 from edge.home import Home
+from edge.owner import datasets
+from edge.owner.approvals import coverage, dataset_identity, logged_files, policy_gaps, store
+from edge.owner.approvals.records import Coverage
+from edge.owner.approvals.store import Entry
+from edge.owner.datasets import Dataset, dataset_edits, removals
+from edge.owner.egress.state import Entry as Event
 from fl.config import read_toml
 from fl.errors import FLError
 from fl.flower import signing
@@ -78,24 +78,24 @@ def _copy_damaged_coverage(home: Home, entry: Entry) -> None:
 
 def _derive(home: Home, policy: Policy, entry: Entry) -> Coverage:
     assert entry.decision
-    need = _coverage.of_study(home, policy, entry)
+    need = coverage.of_study(home, policy, entry)
     history = need.history
     at_s = entry.decision.at_s
     events = logged_files.events(home)
     position = _position(events, entry.id, at_s)
     waived = set[str]()
     if entry.last_s <= at_s:  # no request has overwritten the gaps that the review showed
-        waived.update(_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
-    identity = _identity.follow(history, entry.scope.dataset, None)
+        waived.update(policy_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
+    identity = dataset_identity.follow(history, entry.scope.dataset, None)
     with contextlib.suppress(FLError, LookupError):  # no evidence
         declared = _datasets_then(home, events[:position], at_s)
         dataset = (declared or {})[entry.scope.dataset] if entry.scope.dataset else Dataset(task=home.site().task)
         if dataset.name:
             identity = _successor(home, declared, dataset.name, events[position:], history)
         policy_then = _policy_then(home, events[:position], at_s, dataset)
-        waived.update(_gaps.items(_gaps.of_study(home, policy_then, entry, dataset)))
-    waived -= {_gaps.NETWORK, _gaps.LOOPBACK, _gaps.UNCONFINED}  # which no review has shown
-    found = Coverage(gaps=frozenset(waived), removals=_removals.read(home))
+        waived.update(policy_gaps.items(policy_gaps.of_study(home, policy_then, entry, dataset)))
+    waived -= {policy_gaps.NETWORK, policy_gaps.LOOPBACK, policy_gaps.UNCONFINED}  # which no review has shown
+    found = Coverage(gaps=frozenset(waived), removals=removals.read(home))
     if identity is None or _may_have_been_removed(home, entry.scope.dataset, identity, history, at_s):
         return found
     return dataclasses.replace(found, dataset_id=identity.id, path=identity.path)
@@ -147,18 +147,22 @@ def _datasets_then(home: Home, events: Sequence[Event], at_s: float) -> Mapping[
 
 
 def _successor(
-    home: Home, declared: Mapping[str, Dataset] | None, name: str, later: Sequence[Event], history: _identity.History
-) -> _identity.Identity | None:
+    home: Home,
+    declared: Mapping[str, Dataset] | None,
+    name: str,
+    later: Sequence[Event],
+    history: dataset_identity.History,
+) -> dataset_identity.Identity | None:
     """Follow a dataset through the later versions of the file; ``None`` if one of them lacks it."""
-    start = _identity.advance([], _identity.paths_of(home, declared))
+    start = dataset_identity.advance([], dataset_identity.paths_of(home, declared))
     today = {identity.name: identity.path for identity in history if identity.is_offered}
-    end = _identity.advance(_identity.replay(home, start, later), today)
+    end = dataset_identity.advance(dataset_identity.replay(home, start, later), today)
     followed = end[[identity.name for identity in start].index(name)]
-    return _identity.offered_as(history, followed.name) if followed.is_offered else None
+    return dataset_identity.offered_as(history, followed.name) if followed.is_offered else None
 
 
 def _may_have_been_removed(
-    home: Home, name: str, identity: _identity.Identity, history: _identity.History, at_s: float
+    home: Home, name: str, identity: dataset_identity.Identity, history: dataset_identity.History, at_s: float
 ) -> bool:
     """The log misses a removal that no request followed. ``removed-datasets.toml`` has it, but without a date."""
     same = [other for other in history if name in other.names and (other.path == identity.path or not name)]

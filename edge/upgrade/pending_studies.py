@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from edge.approvals import _coverage, _gaps, store
 from edge.home import Home
+from edge.owner.approvals import coverage, policy_gaps, store
 from edge.upgrade import remains
 from fl.policy.loader import Policy
 
@@ -20,7 +20,7 @@ def upgrade(home: Home, policy: Policy) -> None:
     for entry in store.entries(home):
         if entry.scope.digest not in digests:
             continue
-        need = _coverage.of_study(home, policy, entry)
-        gaps = set(_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
+        need = coverage.of_study(home, policy, entry)
+        gaps = set(policy_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
         gaps.update(key for key in need.coverage.gaps if key.startswith(("analysis:", "by_site")))
         store._write_shown(home, entry.scope, dataclasses.replace(need.coverage, gaps=frozenset(gaps)))

@@ -9,10 +9,10 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable
 
-from edge import closed_policy
-from edge.approvals import logged_files, store
 from edge.enrolment import first_policy
 from edge.home import Home
+from edge.owner import closed_policy
+from edge.owner.approvals import logged_files, store
 from fl.config.toml import read_text, read_toml
 from fl.errors import FLError
 from fl.policy import loss, upgrade

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from edge.egress.reader import Reader
 from edge.home import Home
-from edge.runner import run_secrets
+from edge.owner.egress.reader import Reader
+from edge.runner.state import run_secrets
 from fl.errors import FLError
 
 

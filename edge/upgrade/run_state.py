@@ -12,9 +12,9 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from edge import datasets
 from edge.home import Home
-from edge.runner.site_state import UNNAMED_DATASET
+from edge.owner import datasets
+from edge.runner.state.site_state import UNNAMED_DATASET
 from edge.upgrade import remains
 from fl.protocol.study import DEFAULT_DATASET
 from fl.system.files import open_atomic, sync_directory

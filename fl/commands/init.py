@@ -102,7 +102,7 @@ def init(
     if any(value is not None for value in fleet.values()):
         if name != "fleet":
             raise ConfigError("the options for a fleet need the name fleet", hint="fl init fleet DIR --host HOST")
-        from edge.fleet._init.command import Options, write_fleet
+        from edge.fleet.init.command import Options, write_fleet
 
         write_fleet(to or Path(name), Options(**fleet), as_json=as_json)
         return

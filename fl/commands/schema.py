@@ -116,7 +116,7 @@ def _policy() -> Schema:
 
 
 def _datasets() -> Schema:
-    dataset = _table("edge.datasets:Dataset", {"name": None}) | {"required": ["path"]}
+    dataset = _table("edge.owner.datasets:Dataset", {"name": None}) | {"required": ["path"]}
     return object_schema({"datasets": mapping_schema(dataset)})
 
 
@@ -141,7 +141,7 @@ KINDS: Mapping[str, tuple[str, Callable[[], Schema]]] = {
     ),
     "policy": ("policy.toml", _policy),
     "datasets": ("datasets.toml", _datasets),
-    "pods": ("pods.toml", lambda: _table("edge.runner.pods.config:PodConfig")),
+    "pods": ("pods.toml", lambda: _table("edge.runner.executors.pods.config:PodConfig")),
     "fleet": ("fleet file", lambda: resolve_name("edge.fleet.schema:schema")()),
     "bundle": ("bundle file", lambda: _table("edge.fleet.bundle:BundleSource")),
     "simulated-sites": ("sites file of population.fleet", _simulated_sites),

@@ -4,7 +4,7 @@ The keys of ``node_config`` are ``site`` (its id), ``data-dir`` (its data), ``pa
 simulated sites without their own data), ``secagg-dir`` (its secure aggregation keys, see ``fl.worker.secagg``),
 ``task-rename`` (its column names, see ``fl.data.column_mapping``), ``data-access`` (see ``fl.data.access``),
 ``fedfleet-ranks`` (the processes of data-parallel training; 0 is one for each GPU), ``run-name`` (the centre's name
-for the run) and ``fedfleet-run-secret`` (see ``edge.runner.run_secrets``).
+for the run) and ``fedfleet-run-secret`` (see ``edge.runner.state.run_secrets``).
 """
 
 from __future__ import annotations

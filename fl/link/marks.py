@@ -18,7 +18,7 @@ CHARGES = "charges"
 UNPROTECTED = "unprotected"
 """The number of replies that left without verified noise."""
 SPENT = "spent_"
-"""Starts the name of each privacy budget's total; see ``edge.egress.spending``."""
+"""Starts the name of each privacy budget's total; see ``edge.owner.egress.spending``."""
 MAX_MARKS = 128
 
 _MAX_RHO = 1e6

@@ -15,8 +15,9 @@ Files in the site's state directory::
     privacy.lock               held briefly while a ledger is read or written
     privacy-answers/           the last unmasked answer of each recent run, unless the ledger has an ``AnswerCache``
 
-A ledger cannot detect that it was replaced with an older copy together with its head. ``edge.egress.ledger_guard``
-detects that, by comparing it with the egress log and with the centre's count of charges.
+A ledger cannot detect that it was replaced with an older copy together with its head.
+``edge.owner.egress.ledger_guard`` detects that, by comparing it with the egress log and with the centre's count of
+charges.
 
 Costs add up as ρ over rounds, runs and privacy units; see ``fl.privacy.cost``.
 """

@@ -6,7 +6,8 @@ from, and not the seed: another order of batches changes an update too little to
 evaluate the same model, so both also have the subject ``METRICS``.
 
 ``fl.secagg.ledger`` keeps the history and applies the rule. A site's runner asks the owner
-(``edge.runner._cohort_holds``), and the centre uses the same rule to avoid a query (``fl.workflows.earlier_scaling``).
+(``edge.runner.holds.cohort_holds``), and the centre uses the same rule to avoid a query
+(``fl.workflows.earlier_scaling``).
 """
 
 from __future__ import annotations

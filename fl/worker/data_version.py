@@ -1,4 +1,4 @@
-"""The task's part of ``edge.runner._small_changes``: reports the version of the data behind a reply."""
+"""The task's part of ``edge.runner.holds.small_changes``: reports the version of the data behind a reply."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 It replaces only ``compute`` in the pipeline, so every check of the new attempt still applies. The file is encrypted
 with AES-256-GCM, and the inputs of the training are its associated data: for any other input it does not decrypt.
-``edge.runner._kept_update`` stores it between tasks, compares the code and the policy, and erases it.
+``edge.runner.state.stored_update`` stores it between tasks, compares the code and the policy, and erases it.
 It refers to the training's site state by the fingerprint of the version that the earlier attempt has stored.
 
 Guarantee: of the attempts in which one stored update is masked, at most one can be unmasked. A new training may still

@@ -11,11 +11,11 @@ import jsonschema
 import pytest
 import yaml
 
-from edge.datasets import from_table
 from edge.fleet.bundle import BundleSource
 from edge.fleet.config import Fleet, merged
 from edge.home import SiteFile
-from edge.runner.pods.config import PodConfig
+from edge.owner.datasets import from_table
+from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from fl.policy.loader import Policy
 from fl.runfile import options

@@ -5,17 +5,18 @@ import re
 import pytest
 import yaml
 
-from edge._console import certificate
-from edge.approvals import store as approvals
 from edge.cluster.identity import MAX_LEDGER_BYTES
-from edge.fleet import _pins, doctor
-from edge.fleet.deploys import _renewal
+from edge.console import certificate
+from edge.fleet import doctor, pins
+from edge.fleet.deploys import renewal
 from edge.fleet.operations import helm
 from edge.home import SiteFile
-from edge.link import _upkeep
-from edge.runner import app_state_store, clientapp, site_state
-from edge.spool import _kept_replies, inbox, studies
-from edge.status import _work_directories
+from edge.link import upkeep
+from edge.owner.approvals import store as approvals
+from edge.runner.state import app_state_store, site_state
+from edge.runner.task import clientapp
+from edge.spool import inbox, stored_replies, studies
+from edge.status import work_directories
 from fl.journal import run_log
 from fl.link import certificates, identity
 from fl.serving import access_log, credentials
@@ -110,10 +111,10 @@ FIGURES = {
     "Rollout state": [mib(supervision.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
     "Converted weights, unpacked bases": [days(user_cache.KEPT_S)],
     "Approval of a study": [
-        days(_upkeep.STUDY_IN_USE_S),
-        days(_upkeep.APPROVAL_WARNING_S),
+        days(upkeep.STUDY_IN_USE_S),
+        days(upkeep.APPROVAL_WARNING_S),
         days(_expiry.WARNING_S),
-        SHARES[_upkeep.APPROVAL_WARNING_SHARE],
+        SHARES[upkeep.APPROVAL_WARNING_SHARE],
     ],
     "Studies and their code": [
         f"{approvals.MAX_UNDECIDED} undecided",
@@ -121,17 +122,17 @@ FIGURES = {
         days(approvals.STALE_S),
     ],
     "Console's certificate": [f"{certificate.VALID_FOR.days} days"],
-    "Privacy budget": [f"{100 * _upkeep.BUDGET_WARNING_SHARE:g} % of"],
+    "Privacy budget": [f"{100 * upkeep.BUDGET_WARNING_SHARE:g} % of"],
     "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
     "State of Flower apps": [days(app_state_store.KEPT_S), f"{SITE.app_state_mib} MiB"],
     "Unpacked apps and their packages": [f"{clientapp.MAX_UNPACKED_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
-    "Work directories": [days(_work_directories.KEPT_S), f"{_work_directories.MAX_KEPT} directories"],
-    "Spool": [days(inbox.RUN_KEPT_S), days(_kept_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
+    "Work directories": [days(work_directories.KEPT_S), f"{work_directories.MAX_KEPT} directories"],
+    "Spool": [days(inbox.RUN_KEPT_S), days(stored_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
     "Site's logs": [mib(supervision.MAX_LOG_BYTES), mib(access_log.MAX_BYTES), f"{access_log.OLD_FILES} copies"],
     "Model server's certificate": [f"{credentials.EXPIRY_WARNING.days} days"],
     "Identity Secret": [f"{MAX_LEDGER_BYTES >> 10} KiB"],
-    "K3s and MicroK8s certificates": [days(_renewal.RENEW_BEFORE_S), f"{doctor.CERTIFICATE_DAYS} days"],
-    "Pinned images": [f"{_pins.VERSIONS_KEPT} versions"],
+    "K3s and MicroK8s certificates": [days(renewal.RENEW_BEFORE_S), f"{doctor.CERTIFICATE_DAYS} days"],
+    "Pinned images": [f"{pins.VERSIONS_KEPT} versions"],
 }
 """The figures of each row, in their order."""
 

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from edge.approvals._gaps import of_code
+from edge.owner.approvals.policy_gaps import of_code
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from fl.protocol.operations import DescribeModel

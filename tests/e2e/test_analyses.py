@@ -11,8 +11,8 @@ import pandas as pd
 import pytest
 import tomli_w
 
-from edge.approvals import pending
 from edge.home import Home
+from edge.owner.approvals import pending
 from fl import cli
 from fl.journal import events
 from fl.journal.event_log import load_state, read

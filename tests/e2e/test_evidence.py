@@ -16,9 +16,9 @@ import pytest
 from safetensors.numpy import load_file
 from sklearn.metrics import roc_auc_score
 
-from edge._console import users
-from edge.approvals import pending
+from edge.console import users
 from edge.home import Home
+from edge.owner.approvals import pending
 from tests.support import console_seeds, owner_console
 from tests.support.browser import is_as_wide_as_the_screen, launched, serious, served
 from tests.support.sessions import Beside

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.fleet._images import recipe
+from edge.fleet.images import recipe
 from tests.support.installed import create_environment, installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
@@ -61,7 +61,7 @@ def test_the_package_includes_the_charts_and_examples(install, folder):
 
 def test_the_package_includes_the_build_context_of_the_images(install, folder):
     program = (
-        "from edge.fleet._images import recipe\n"
+        "from edge.fleet.images import recipe\n"
         "print(recipe.root(), *recipe.Recipe(name='site', architecture='amd64', base='own').read_context(), sep='\\n')"
     )
     root, *context = run(install / "python", "-P", "-c", program).splitlines()

@@ -14,7 +14,7 @@ import tomli_w
 from safetensors.numpy import save_file
 
 from edge.home import Home
-from edge.spool import _kept_replies
+from edge.spool import stored_replies
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.tasks.builtin.digits import Digits
@@ -188,7 +188,7 @@ def test_fit_is_called_once_per_round_across_a_power_cut_and_an_orderly_restart(
     run.await_working(1)
     centre.crash()
     run.release(1, [LOCAL])
-    centre.wait(lambda: _kept_replies.entries(Home(centre.folder / LOCAL)), "the end of a task during the outage")
+    centre.wait(lambda: stored_replies.entries(Home(centre.folder / LOCAL)), "the end of a task during the outage")
     centre.start()
     run.await_working(1, [IN_POD], is_resumed=True)
     run.release(1)
@@ -255,7 +255,7 @@ def test_a_secure_round_masks_the_training_of_its_dead_attempt_again(centre, tmp
     run = HeldRun(centre, tmp_path / "interrupted", "BuiltInLoop", [2], **tables)
     run.await_working(2)
     run.release(2, [LOCAL])
-    centre.wait(lambda: _kept_replies.entries(Home(centre.folder / LOCAL)), "the end of one training")
+    centre.wait(lambda: stored_replies.entries(Home(centre.folder / LOCAL)), "the end of one training")
     centre.kill_part("flwr-serverapp")
     run.await_working(2, [IN_POD], is_resumed=True)
     run.release(2)

@@ -28,7 +28,7 @@ def test_a_site_in_standby_notifies_without_a_centre_and_shows_a_hanging_mail_se
         centre.start_site("site-1", standby_after_s=3.0, notify=notify)
         centre.wait((home.path / "runner.standby").exists, "standby")
         centre.kill()
-        (notifier,) = processes_of_site(home.path, "edge._notify")
+        (notifier,) = processes_of_site(home.path, "edge.notify")
         notifier.kill()
 
         home.policy.write_text(POLICY)

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from edge.runner import clientapp
+from edge.runner.task import clientapp
 from fl.flower.wire import bundles
 from fl.projects import plugins
 from tests.support.installed import installed

@@ -11,7 +11,7 @@ import tomli_w
 from safetensors.numpy import load_file
 
 from edge.home import Home
-from edge.runner.site_state import stored_runs
+from edge.runner.state.site_state import stored_runs
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.tasks.personalisation.site import stored_model

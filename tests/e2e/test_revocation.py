@@ -11,7 +11,7 @@ import pytest
 import tomli_w
 
 from edge.home import Home
-from edge.status import _work_directories
+from edge.status import work_directories
 from fl.journal.event_log import load_state
 from fl.protocol import revocation
 from server.registry import join_tokens
@@ -100,7 +100,7 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
     centre.wait(lambda: STOPPED in load_state(run).round(2).landed, "the reply of the site that is not held")
     stopped = centre.sites.children[STOPPED]
     centre.sites.stop(STOPPED, timeout_s=120)
-    assert all(_work_directories.entries(Home(centre.folder / site)) for site in SITES)
+    assert all(work_directories.entries(Home(centre.folder / site)) for site in SITES)
     logged = {site: entries(Home(centre.folder / site), "reply") for site in SITES}
 
     operate(centre, "server", "site", "revoke", STOPPED)
@@ -118,7 +118,7 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
         assert outcomes in (["stopped"], ["stopped", "erased"])  # a slow reply of the first round is kept
         assert entries(home, "reply") == logged[site]
         assert not findings(home)
-        assert not _work_directories.entries(home)
+        assert not work_directories.entries(home)
         assert not [path for path in home.files.rglob("*") if path.is_file()]
 
     (tmp_path / f"hold-{STAYS}-2").unlink()
@@ -134,10 +134,10 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
         assert revocation.REASON in " ".join(shown.split())
         assert "heartbeat" not in shown
 
-    assert _work_directories.entries(Home(centre.folder / STOPPED))
+    assert work_directories.entries(Home(centre.folder / STOPPED))
     centre.sites.start(STOPPED, stopped.argv, env=os.environ, log=stopped.log)
     centre.wait(lambda: is_erased(centre, STOPPED), "the erasure after the restart")
-    assert not _work_directories.entries(Home(centre.folder / STOPPED))
+    assert not work_directories.entries(Home(centre.folder / STOPPED))
 
 
 def test_a_quarantine_erases_nothing_and_a_site_that_has_rejoined_works_until_its_next_revocation(centre, tmp_path):

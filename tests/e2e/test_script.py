@@ -10,7 +10,7 @@ import tomli_w
 from safetensors.numpy import load_file
 
 from edge.home import Home
-from edge.status import _work_directories
+from edge.status import work_directories
 from tests.e2e.test_site_state import finish, kill, pods  # noqa: F401
 from tests.simulations.test_script import final_model
 from tests.support.real_centre import RealCentre
@@ -91,4 +91,4 @@ def test_kills_change_neither_the_model_nor_the_number_of_preprocessings(centre,
     np.testing.assert_allclose(low, np.mean([table_of(site)[5:].min(0) for site in SIZES], axis=0), atol=1e-4)
     assert sorted((tmp_path / "preprocessed").read_text().split()) == sorted(SIZES)
     homes = [Home(centre.folder / site) for site in SIZES]
-    centre.wait(lambda: not any(map(_work_directories.entries, homes)), "the deletion of the work directories")
+    centre.wait(lambda: not any(map(work_directories.entries, homes)), "the deletion of the work directories")

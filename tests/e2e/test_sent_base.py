@@ -12,8 +12,8 @@ import tomli_w
 import torch
 from safetensors.torch import load_file, save_file
 
-from edge.approvals import pending
 from edge.home import Home
+from edge.owner.approvals import pending
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
 from fl.system.files import write_atomic

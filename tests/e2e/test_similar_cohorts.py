@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from edge.approvals import pending
 from edge.home import Home
+from edge.owner.approvals import pending
 from fl import cli
 from fl.journal.event_log import load_state
 from tests.support.policies import closed

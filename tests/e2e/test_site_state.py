@@ -12,8 +12,8 @@ import pytest
 import tomli_w
 
 from edge.home import Home
-from edge.runner.site_state import stored_runs
-from edge.status import _work_directories
+from edge.runner.state.site_state import stored_runs
+from edge.status import work_directories
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.worker.state_store import ANSWER, run_key
@@ -138,7 +138,7 @@ def test_a_run_stops_at_deleted_state_until_it_is_reset_and_keeps_its_work_direc
     journal = start(centre, tmp_path, 3, round={"quorum": 3}, code={"work_directory": True})
     centre.wait((site_home / "reached-2").exists, "round 2")
     centre.wait(lambda: len(load_state(journal).round(2).landed) == 2, "the other sites")
-    (work,) = _work_directories.entries(Home(site_home))
+    (work,) = work_directories.entries(Home(site_home))
     (cache := work.content / "files/cache").touch()
     operate(centre, "run", "pause", journal.name)
     for site in IN_PODS:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from edge.approvals import store
 from edge.home import Home
+from edge.owner.approvals import store
 from fl import cli
 from fl.journal.event_log import load_state
 from fl.policy.templates import PRESETS

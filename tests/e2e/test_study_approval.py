@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from edge.approvals import _waiting, pending, store
 from edge.home import Home
+from edge.owner.approvals import pending, store, study_waits
 from fl import cli
 from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import events
@@ -187,9 +187,9 @@ def test_a_site_learns_that_no_run_waits_for_a_study_any_more(centre, fl, start,
     start(tmp_path / "run.toml")
     name = await_pending(centre, "site-1, site-2, site-3")
     home = Home(centre.folder / "site-1")
-    assert [entry.study.run for entry in _waiting.awaited(home, store.entries(home))] == [name]
+    assert [entry.study.run for entry in study_waits.awaited(home, store.entries(home))] == [name]
     fl("run", "stop", name, "--home", centre.home.path)
-    centre.wait(lambda: not _waiting.awaited(home, store.entries(home)), "the end of the wait", timeout_s=90.0)
+    centre.wait(lambda: not study_waits.awaited(home, store.entries(home)), "the end of the wait", timeout_s=90.0)
     assert "no run waits" in fl("site", "study", "list", "--home", home.path)
     for site in SITES:
         decide(centre, fl, site, "approve", "--until", "2999-01-01", "--accept-risk")

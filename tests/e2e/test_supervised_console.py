@@ -25,7 +25,7 @@ def test_the_console_is_restarted_without_disturbing_the_site(tmp_path, request)
         centre.wait(lambda: log.exists() and "cannot listen" in log.read_text(), "the console's failure")
     link = processes_of_site(home.path, "edge.link")[0]
     centre.wait(lambda: "the console is at" in log.read_text(), "the console")
-    processes_of_site(home.path, "edge._console")[0].kill()
+    processes_of_site(home.path, "edge.console")[0].kill()
     centre.wait(lambda: log.read_text().count("the console is at") == 2, "the restart")
     centre.wait(lambda: not processes_of_site(home.path, "edge.runner"), "standby")
     with client(f"http://127.0.0.1:{port}") as http:

@@ -13,8 +13,8 @@ import pytest
 import tomli_w
 from sqlalchemy import select
 
-from edge.approvals import store as approvals
 from edge.home import Home as SiteHome
+from edge.owner.approvals import store as approvals
 from fl.journal.event_log import Journal, load_state
 from fl.privacy.ledger import FILE
 from fl.system.files import write_atomic

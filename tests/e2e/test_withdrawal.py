@@ -5,10 +5,10 @@ import datetime
 
 import pytest
 
-from edge._console import users
-from edge.approvals import store
-from edge.egress import _pause
+from edge.console import users
 from edge.home import Home
+from edge.owner.approvals import store
+from edge.owner.egress import site_pause
 from tests.e2e.test_kept_work import HOLD, TASK
 from tests.e2e.test_site_state import finish, pods, start  # noqa: F401
 from tests.edge.console.test_browser import check, press, sign_in
@@ -86,11 +86,11 @@ def test_a_pause_takes_replies_out_of_the_outbox_and_the_run_waits(centre, tmp_p
         (tmp_path / f"hold-{site}-1").unlink()
     centre.wait(lambda: all(any(home.outbox.iterdir()) for home in homes), "the replies")
     for home in homes:
-        _pause.pause(home)
+        site_pause.pause(home)
     centre.wait(lambda: all(entries(home, "withheld") for home in homes), "the withdrawals")
     for home in homes:
         home.policy.write_text(opened(UNCONFINED))
-        _pause.resume(home)
+        site_pause.resume(home)
     finish(centre, run)
     assert [entries(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2
     assert [(tmp_path / f"calls-{site}").read_text().split() for site in sites] == [["1", "1"]] * 2

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from edge.approvals import store
 from edge.home import Home
+from edge.owner.approvals import store
 from edge.site import prepare
 from edge.spool import studies
 from fl import cli
@@ -31,7 +31,12 @@ SITE = 'id = "berlin"\ngateways = ["gateway.invalid:443"]\nthreads = 1\n'
 POLICY = 'version = 3\nsecagg.unmasked = "allow"\n'
 APP = app_of("@app.train()\ndef train(message, context):\n    return reply(message, answer=42)\n")
 RUN_ID = 7
-IMPORTS_OF_A_START = ("edge.runner.runner", "edge.runner.warm.executor", "edge.runner.warm.zygote", "numpy.random")
+IMPORTS_OF_A_START = (
+    "edge.runner.runner",
+    "edge.runner.executors.warm.executor",
+    "edge.runner.executors.warm.zygote",
+    "numpy.random",
+)
 
 
 class Site:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from edge.egress.export import Selection
 from edge.home import Home
+from edge.owner.egress.export import Selection
 from edge.reports import egress_report
 
 

@@ -9,11 +9,12 @@ import time
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from edge.approvals import store
 from edge.home import Home
-from edge.link import _upkeep
+from edge.link import upkeep
 from edge.link.show import status_now
-from edge.runner import clientapp, secagg_files
+from edge.owner.approvals import store
+from edge.runner.executors import secagg_files
+from edge.runner.task import clientapp
 from fl.errors import NotNowError
 from fl.link import certificates, report
 from fl.privacy.cost import rho_of
@@ -50,7 +51,7 @@ def test_the_status_warns_before_the_approval_of_a_used_study_expires(tmp_path, 
 
 
 def test_a_running_link_logs_an_ending_approval_and_reports_it_to_the_centre(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(_upkeep, "LOG_INTERVAL_S", 0.05)
+    monkeypatch.setattr(upkeep, "LOG_INTERVAL_S", 0.05)
 
     async def scenario():
         async with world(tmp_path) as site:
@@ -79,7 +80,7 @@ def test_the_status_warns_of_a_nearly_spent_budget_and_survives_a_damaged_ledger
 def test_the_owner_is_warned_of_low_disk_space(tmp_path, monkeypatch, free_gib, warns):
     usage = shutil.disk_usage(tmp_path)._replace(total=100 << 30, free=free_gib << 30)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    assert any("of disk space left" in line for line in _upkeep.warnings(a_home(tmp_path), time.time())) is warns
+    assert any("of disk space left" in line for line in upkeep.warnings(a_home(tmp_path), time.time())) is warns
 
 
 def test_only_the_most_recently_used_apps_stay_unpacked(tmp_path, monkeypatch):
@@ -93,7 +94,7 @@ def test_only_the_most_recently_used_apps_stay_unpacked(tmp_path, monkeypatch):
 
 def test_the_owner_is_warned_before_the_clusters_ca_expires_unless_it_has_a_successor(tmp_path, monkeypatch):
     def warnings_after(days):
-        found = _upkeep.warnings(Home(tmp_path), time.time() + days * 86_400)
+        found = upkeep.warnings(Home(tmp_path), time.time() + days * 86_400)
         return [line for line in found if "rotate-ca" in line]
 
     def authority(days):
@@ -101,12 +102,12 @@ def test_the_owner_is_warned_before_the_clusters_ca_expires_unless_it_has_a_succ
         now = datetime.datetime.now(datetime.UTC)
         return certificates.pem(certificates.authority(key, "k3s", since=now, until=now + datetime.timedelta(days)))
 
-    monkeypatch.setattr(_upkeep, "CLUSTER_CA", tmp_path / "ca.crt")
+    monkeypatch.setattr(upkeep, "CLUSTER_CA", tmp_path / "ca.crt")
     assert not warnings_after(3470)
-    _upkeep.CLUSTER_CA.write_bytes(authority(3650))
+    upkeep.CLUSTER_CA.write_bytes(authority(3650))
     assert not warnings_after(3460)
     assert len(warnings_after(3470)) == 1
-    _upkeep.CLUSTER_CA.write_bytes(authority(3650) + authority(7300))
+    upkeep.CLUSTER_CA.write_bytes(authority(3650) + authority(7300))
     assert not warnings_after(3470)
 
 

@@ -8,7 +8,7 @@ import pytest
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
 from edge.home import SiteFile
-from edge.runner.pods.config import PodConfig
+from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError

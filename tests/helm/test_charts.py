@@ -11,7 +11,7 @@ import yaml
 from kubernetes_validate import utils
 
 from edge.home import SiteFile
-from edge.runner.pods.config import PodConfig
+from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
@@ -395,7 +395,7 @@ def test_task_pods_reach_the_runner_and_nothing_else():
 
 
 def test_the_runner_labels_its_pods_as_the_policies_expect():
-    from edge.runner.pods import spec
+    from edge.runner.executors.pods import spec
 
     config = load(PodConfig, settings("fl-site")["pods.toml"])
     wanted = spec.PodParameters(name="x", site="clinic-1", digest="d" * 64, address="h:1", home="/home", life_s=1)

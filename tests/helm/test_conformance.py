@@ -7,7 +7,7 @@ import yaml
 
 from edge.cluster.identity import FILES
 from edge.fleet.desired_state import REVISION_ANNOTATION
-from edge.runner.pods.config import PodConfig
+from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.protocol.handshake import REVISION

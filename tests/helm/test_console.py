@@ -5,10 +5,10 @@ import shutil
 import pytest
 import yaml
 
-from edge._shell import owner_command
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
 from edge.home import SiteFile
+from edge.shell import owner_command
 from fl.config import load
 from fl.notify import site_settings
 from tests.helm.test_platforms import config_file, egress, notes, render

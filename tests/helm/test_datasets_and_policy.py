@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from edge import datasets
 from edge.cluster import owner_files
 from edge.cluster.owner_files import with_analyses
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
-from edge.runner.pods.config import PodConfig
-from edge.runner.pods.datasets import Mount, mounts_for
+from edge.owner import datasets
+from edge.runner.executors.pods.config import PodConfig
+from edge.runner.executors.pods.datasets import Mount, mounts_for
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.config.yaml import dump_yaml, read_yaml

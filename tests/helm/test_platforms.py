@@ -12,8 +12,8 @@ import tomllib
 import pytest
 import yaml
 
-from edge.runner.pods import spec
-from edge.runner.pods.config import PodConfig
+from edge.runner.executors.pods import spec
+from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from fl.errors import ConfigError
 from fl.link.identity import GATEWAY_NAME

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.fleet._images import recipe
+from edge.fleet.images import recipe
 from edge.status.selftest import MIN_DRIVERS
 from images.wheels import IMAGES
 

@@ -4,11 +4,11 @@ import dataclasses
 import hashlib
 import json
 
-from edge import closed_policy
-from edge.approvals import decide, store
-from edge.approvals._records import Coverage
-from edge.datasets import Dataset
 from edge.home import Home
+from edge.owner import closed_policy
+from edge.owner.approvals import decide, store
+from edge.owner.approvals.records import Coverage
+from edge.owner.datasets import Dataset
 from edge.request import SiteRequest
 from fl.flower.records import RunFileJob
 from fl.flower.wire import bundles

@@ -6,9 +6,10 @@ import shutil
 
 import pytest
 
-from edge import datasets, upgrade
-from edge.admission import admit
-from edge.approvals import store
+from edge import upgrade
+from edge.owner import datasets
+from edge.owner.admission import admit
+from edge.owner.approvals import store
 from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy, sign

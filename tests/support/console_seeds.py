@@ -10,10 +10,10 @@ from pathlib import Path
 
 from fastapi import FastAPI
 
-from edge import admission, egress
-from edge._console import app
-from edge.approvals import store
+from edge.console import app
 from edge.home import Home, _ConsoleSettings
+from edge.owner import admission, egress
+from edge.owner.approvals import store
 from edge.spool import studies
 from fl.errors import NotNowError
 from fl.policy.loader import Policy

@@ -2,9 +2,9 @@
 
 import json
 
-from edge import egress
-from edge.egress.reader import Reader
 from edge.home import Home
+from edge.owner import egress
+from edge.owner.egress.reader import Reader
 from edge.request import SiteRequest
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.release import Release

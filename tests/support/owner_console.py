@@ -9,8 +9,8 @@ import threading
 
 import httpx
 
-from edge._console import users
-from edge._console.server import Console
+from edge.console import users
+from edge.console.server import Console
 from edge.home import _ConsoleSettings
 from fl.system.network.ports import free_port
 

@@ -4,11 +4,11 @@ import contextlib
 
 import tomli_w
 
-from edge._permits import store as permits
-from edge._permits.permit import Permit
-from edge.admission import admit
-from edge.approvals import decisions, store
-from edge.egress import _pause
+from edge.owner.admission import admit
+from edge.owner.approvals import decisions, store
+from edge.owner.egress import site_pause
+from edge.owner.permits import store as permits
+from edge.owner.permits.permit import Permit
 from fl.errors import NotNowError
 from fl.policy import reloading
 
@@ -36,7 +36,7 @@ def permit_for(home, request):
         dataset=admission.dataset,
         access=admission.access,
         study_id=study_id,
-        last_pause_ns=_pause.last_ns(home),
+        last_pause_ns=site_pause.last_ns(home),
     )
 
 

@@ -12,7 +12,7 @@ import pandas as pd
 from PIL import Image
 from safetensors.numpy import load_file
 
-from edge.approvals import decisions, store
+from edge.owner.approvals import decisions, store
 from fl.policy.loader import Policy
 from fl.queries.base import HEAD
 from tests.support.task_projects import write

@@ -6,7 +6,7 @@ import itertools
 import numpy as np
 import pandas as pd
 
-from edge.datasets import Dataset
+from edge.owner.datasets import Dataset
 from fl.analyses import Analysis, Reals, Scope, Step
 from fl.analyses.query import AnalysisQuery
 from fl.config import load, to_dict

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from edge import closed_policy
 from edge.home import Home
+from edge.owner import closed_policy
 from edge.runner.config import command
-from edge.runner.warm.threads import SINGLE_THREAD_ENV
+from edge.runner.executors.warm.threads import SINGLE_THREAD_ENV
 from fl.system.processes import supervision
 from tests.support.inbox import Node
 from tests.support.policies import OPEN, UNCONFINED, merged

@@ -3,9 +3,9 @@
 import json
 import os
 
-from edge.egress import ledger_guard
 from edge.enrolment import identity
 from edge.home import Home
+from edge.owner.egress import ledger_guard
 from fl import cli
 from fl.errors import NotNowError
 from server.registry.join_tokens import invite, reinvite

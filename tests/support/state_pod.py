@@ -3,7 +3,7 @@
 import json
 import shutil
 
-from edge.runner.pods import state_files
+from edge.runner.executors.pods import state_files
 
 
 class StatePod:

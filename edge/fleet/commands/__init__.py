@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from edge.fleet import skew
-from edge.fleet.commands import _image_commands
+from edge.fleet.commands import image_commands
 from edge.fleet.commands.bundle_commands import app as bundle_app
 from edge.fleet.commands.maintenance_commands import File, Home, Labels, Names, Parallel, open_session, run_on_sites
 from edge.fleet.commands.maintenance_commands import app as care_app
@@ -258,7 +258,7 @@ def history(file: File, home: Home = None, as_json: AsJson = False) -> None:
 
 
 app.registered_commands += care_app.registered_commands
-app.command()(_image_commands.images)
+app.command()(image_commands.images)
 
 
 # ---- helpers ----

@@ -46,13 +46,13 @@ def build(
 
     With distro in the bundle file, it downloads the pinned files, builds the images and packages the chart.
     """
-    from edge.fleet import _bundle_file, _bundle_parts, bundle
+    from edge.fleet import bundle, bundle_file, bundle_parts
 
     check_exists(key, ca)
-    spec = _bundle_file.read(file)
-    architectures = _bundle_file.listed(spec.architecture)
+    spec = bundle_file.read(file)
+    architectures = bundle_file.listed(spec.architecture)
     for architecture in architectures[1:]:  # before the first bundle is built
-        _bundle_parts.check_engine(spec, architecture, engine, base)
+        bundle_parts.check_engine(spec, architecture, engine, base)
     summaries = []
     for architecture in architectures:
         directory = out if len(architectures) == 1 else Path(f"{out}-{architecture}")
@@ -60,7 +60,7 @@ def build(
             file, directory, key=key, architecture=architecture, mirror=mirror, ca=ca, engine=engine, base=base
         )
         summaries.append(_summary(directory, manifest))
-    _bundle_parts.warn_of_versions(spec)
+    bundle_parts.warn_of_versions(spec)
     facts, lines = zip(*summaries, strict=True)
     print_result(facts[0] if len(facts) == 1 else {"bundles": facts}, "\n".join(lines), as_json=as_json)
     if key is None:
@@ -89,12 +89,12 @@ def _urls(file: _BundleFile, mirror: _Mirror = None, ca: _Ca = None, as_json: As
 
     Also writes the lock file.
     """
-    from edge.fleet import _bundle_parts
-    from edge.fleet._downloads.client import shown
+    from edge.fleet import bundle_parts
+    from edge.fleet.downloads.client import shown
 
     check_exists(ca)
-    with _bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
-        _bundle_parts.add_all(catalogue, file)
+    with bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
+        bundle_parts.add_all(catalogue, file)
         catalogue.save_lock()
     urls = sorted(shown(url) for url in catalogue.paths)
     print_result({"urls": urls}, lambda: console.print_text("\n".join(urls)), as_json=as_json)
@@ -112,11 +112,11 @@ def _mirror(
 
     Also writes the lock file.
     """
-    from edge.fleet import _bundle_parts
+    from edge.fleet import bundle_parts
 
     check_exists(ca)
-    with _bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
-        _bundle_parts.add_all(catalogue, file)
+    with bundle_parts.open_catalogue(file, mirror, ca) as catalogue:
+        bundle_parts.add_all(catalogue, file)
         catalogue.download()
     with console.busy(f"writing {out}"):
         catalogue.export(out)

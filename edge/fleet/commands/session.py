@@ -8,7 +8,7 @@ import importlib.util
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from edge.fleet import _versions
+from edge.fleet import cluster_versions
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import read_credentials
 from edge.fleet.config.site_config import Site
@@ -47,8 +47,10 @@ class Session:
                 read_credentials(file)
 
     def _warn_of_versions(self) -> None:
-        versions = [(desired.site.distro, _versions.desired_version(desired)) for desired in self.wanted.values()]
-        _versions.warn_of_unsupported(versions)
+        versions = [
+            (desired.site.distro, cluster_versions.desired_version(desired)) for desired in self.wanted.values()
+        ]
+        cluster_versions.warn_of_unsupported(versions)
 
     @contextlib.contextmanager
     def connect(self, *, executes: bool, hold: Sequence[int] = ()) -> Iterator[Connections]:

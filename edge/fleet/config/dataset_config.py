@@ -74,7 +74,7 @@ class DatasetConfig:
     """The selections that need no approval, as in ``datasets.toml``: ``{categories: {dx: [lung, renal]}}``."""
 
     def __post_init__(self) -> None:
-        from edge import datasets  # not at the top, because it imports NumPy
+        from edge.owner import datasets  # not at the top, because it imports NumPy
 
         sub_path = PurePosixPath(self.sub_path or "")
         if sub_path.is_absolute() or ".." in sub_path.parts:

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from edge.fleet import _smoke_data, gpu
+from edge.fleet import gpu, smoke_data
 from edge.fleet.config.dataset_config import DatasetConfig
 from edge.fleet.config.proxy_config import ProxyConfig
 from edge.fleet.config.serving_config import ServingConfig
-from edge.runner.pods.config import check_app_images
+from edge.runner.executors.pods.config import check_app_images
 from fl.config import check_site_name, names, time_windows
 from fl.config.bounds import NonNegative, NonNegativeInt, Port, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
@@ -422,7 +422,7 @@ class Site:
         taken = [mount.name for mount in self.data]
         for dataset in self.datasets:
             taken += [dataset.name, dataset.population or ""]
-        if _smoke_data.NAME in taken:
+        if smoke_data.NAME in taken:
             raise ConfigError(
                 f"site {self.id} has smoke_data, and another dataset, population or entry of data called smoke",
                 hint="rename that one",

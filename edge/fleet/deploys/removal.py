@@ -6,11 +6,11 @@ from pyinfra.api.deploy import deploy
 from pyinfra.api.operation import operation
 
 from edge.fleet import tools, upgrade
-from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
+from edge.fleet.deploys import k3s_files, ownership, renewal, tcp
 from edge.fleet.deploys.site import PLUGIN, PLUGIN_PART, host_desired_state
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.facts.release import HelmRelease, InstalledParts
-from edge.fleet.operations import _home, gpu, helm, k3s, kube, microk8s
+from edge.fleet.operations import gpu, helm, home, k3s, kube, microk8s
 from edge.fleet.operations.command import Commands, command, read_fact
 
 
@@ -24,9 +24,9 @@ def remove(*, keeps_host: bool = False) -> None:
     desired = host_desired_state()
     site, kubectl = desired.site, desired.kubectl
     if not keeps_host:
-        _ownership.check_volumes(site)
+        ownership.check_volumes(site)
     if desired.has_release:
-        _ownership.check_claims(desired)
+        ownership.check_claims(desired)
         releases = [(site.release_name, site.namespace)]
         if not keeps_host and _has_installed_plugin(desired):
             releases.append((PLUGIN, PLUGIN))
@@ -36,16 +36,16 @@ def remove(*, keeps_host: bool = False) -> None:
             )
             kube.namespace_removed(name=f"cluster: remove namespace {namespace}", kubectl=kubectl, name_=namespace)
     if keeps_host:
-        _await_deletion(name="cluster: wait for the volumes", patterns=_ownership.volume_patterns(site))
+        _await_deletion(name="cluster: wait for the volumes", patterns=ownership.volume_patterns(site))
         return
-    _renewal.remove()
+    renewal.remove()
     k3s.removed(name="cluster: remove K3s")
     microk8s.removed(name="cluster: remove MicroK8s")
     k3s.kernel_restored(name="host: restore kernel parameters", path=k3s_files.SYSCTL)
     tcp.restore()
     gpu.toolkit_removed(name="host: remove the toolkit")
     upgrade.system_helm_removed(name="host: remove helm")
-    _home.removed(name=f"host: remove {tools.HOME}")
+    home.removed(name=f"host: remove {tools.HOME}")
 
 
 @operation()

@@ -14,20 +14,20 @@ from pyinfra.context import host
 
 from edge.cluster import identity
 from edge.fleet import (
-    _architectures,
-    _bundle_checks,
-    _disk_space,
-    _smoke_data,
-    _task_gpus,
-    _versions,
+    bundle_checks,
+    cluster_versions,
+    cpu_architectures,
+    disk_space,
     placement,
     preflight,
+    smoke_data,
+    task_gpus,
     task_images,
     tools,
 )
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
-from edge.fleet.deploys import _gpu_pod, _ownership, _renewal, k3s_files, tcp
+from edge.fleet.deploys import gpu_pod, k3s_files, ownership, renewal, tcp
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
@@ -39,19 +39,7 @@ from edge.fleet.facts.release import Blobs, HelmRelease, Images, InstalledParts
 from edge.fleet.facts.survey import Part
 from edge.fleet.facts.system import BootId, CgroupVersion, DiskOf, FileOf, OsRelease
 from edge.fleet.gpu import nvidia
-from edge.fleet.operations import (
-    _system_images,
-    bundle,
-    enrolment,
-    files,
-    gpu,
-    helm,
-    images,
-    k3s,
-    kube,
-    microk8s,
-    proxy,
-)
+from edge.fleet.operations import bundle, enrolment, files, gpu, helm, images, k3s, kube, microk8s, proxy, system_images
 from edge.fleet.operations.command import FactError, read_fact, read_facts
 
 PLUGIN = nvidia.PLUGIN
@@ -71,7 +59,7 @@ def preflight_facts(desired: DesiredState) -> list[Part]:
     """Return the facts that the preflight checks need."""
     space: list[Part] = [
         (DiskOf, {"path": tools.HOME}),
-        (DiskOf, {"path": _disk_space.image_store(desired)}),
+        (DiskOf, {"path": disk_space.image_store(desired)}),
         (Blobs, {}),
         (Images, {"ctr": desired.distro.ctr}),
     ]
@@ -117,7 +105,7 @@ def stage(requires_task_image: bool = False) -> None:
     if _sets_up_gpus(desired):
         _toolkit(desired)  # first, because K3s looks for it when it starts
     if desired.site.smoke_data:
-        files.text(name="host: write the synthetic dataset", path=_smoke_data.FILE, content=_smoke_data.table())
+        files.text(name="host: write the synthetic dataset", path=smoke_data.FILE, content=smoke_data.table())
     tcp.tune(desired.site)
     if desired.site.distro == "k3s":
         _k3s(desired)
@@ -131,7 +119,7 @@ def stage(requires_task_image: bool = False) -> None:
             gpu.require_runtime(name="host: check containerd's GPU runtime", containerd=distro.containerd,
                               handler=distro.nvidia_handler, setup_command=distro.nvidia_setup_command)  # fmt: skip
     if desired.site.distro != "existing":
-        _renewal.install(desired.distro)
+        renewal.install(desired.distro)
     if program := desired.first("helm"):
         helm.program(name="host: install helm", version=program.version, sha256=program.sha256)
     elif desired.has_release:
@@ -185,7 +173,7 @@ def release(join_token: str | None = None, rejoins: bool = False, *, tests_gpu: 
         options=options,
     )
     if tests_gpu:
-        _gpu_pod.run(desired, node)
+        gpu_pod.run(desired, node)
 
 
 @deploy("Enrolled")
@@ -214,10 +202,10 @@ def roll_back(revision: int | None) -> None:
 
 def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
     """Raise ``FactError`` if the site cannot work on this host. Runs before anything is uploaded or installed."""
-    config, values = _versions.with_bundled_channel(desired), desired.parsed_values
-    _ownership.check_cluster(desired)
+    config, values = cluster_versions.with_bundled_channel(desired), desired.parsed_values
+    ownership.check_cluster(desired)
     os = read_fact(OsRelease)
-    if os and (mismatch := _architectures.mismatch(desired.architectures, os.arch)):
+    if os and (mismatch := cpu_architectures.mismatch(desired.architectures, os.arch)):
         raise FactError("; fix: ".join(mismatch))
     if desired.has_release:
         available = [*(image.reference for image in desired.images), *read_fact(Images, ctr=desired.distro.ctr)]
@@ -227,7 +215,7 @@ def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
             logger.warning(problem)
     answers = read_facts(preflight_facts(desired))
     problems = [] if preflight.is_installed(answers) else preflight.problems(config, answers, values)
-    for check, finding, fix in problems + _bundle_checks.problems(desired, answers):
+    for check, finding, fix in problems + bundle_checks.problems(desired, answers):
         if check != "cgroup":  # without the controllers, Kubernetes cannot start at all
             fix += f" (or add {check} to kubernetes.ignore_preflight)"
         raise FactError(f"{finding}; fix: {fix}")
@@ -331,7 +319,7 @@ def _microk8s(desired: DesiredState) -> None:
     channel, has_cidrs = kubernetes.channel, kubernetes.pod_cidr or kubernetes.service_cidr
     assertions = [file.sha256 for file in desired.files if file.kind == "snap-assertion"]
     snaps = {snap_name(file.name): file for file in desired.files if file.kind == "snap"}
-    prerequisites = microk8s_host.prerequisite_snaps(_versions.desired_version(desired))
+    prerequisites = microk8s_host.prerequisite_snaps(cluster_versions.desired_version(desired))
     microk8s.installed(
         name="cluster: install MicroK8s",
         channel=channel,
@@ -345,7 +333,7 @@ def _microk8s(desired: DesiredState) -> None:
     # After the first release, only plan warns, because the owner may have replaced a system image.
     is_new = read_fact(FileOf, path=f"{tools.HOME}/values-{desired.site.release_name}.yaml") is None
     if snaps and is_new and "images" not in kubernetes.ignore_preflight:
-        _system_images.present(name="image: check MicroK8s' system images", addons=" ".join(kubernetes.addons))
+        system_images.present(name="image: check MicroK8s' system images", addons=" ".join(kubernetes.addons))
     microk8s.running(name="cluster: start MicroK8s")
     microk8s.addons(name="cluster: enable add-ons", addons=desired.site.kubernetes.addons)
     kube.ready(name="cluster: wait for the cluster", kubectl=desired.kubectl)
@@ -366,11 +354,11 @@ def _sets_up_gpus(desired: DesiredState) -> bool:
 def _sets_up_device_plugin(desired: DesiredState) -> bool:
     """Return whether the fleet must offer GPUs to pods: NVIDIA only, and not if the owner's plugin already does."""
     config = desired.site
-    if not _task_gpus.are_used(config) or config.gpu.vendor != "nvidia":
+    if not task_gpus.are_used(config) or config.gpu.vendor != "nvidia":
         return False
     if (config.gpu.count and config.distro != "existing") or PLUGIN_PART in read_fact(InstalledParts):
         return True
-    resources = {config.gpu.resource_name, _task_gpus.resource(config)}
+    resources = {config.gpu.resource_name, task_gpus.resource(config)}
     nodes = read_fact(Nodes, kubectl=desired.kubectl) or ()
     return not any(node.devices.get(resource) for node in nodes for resource in resources)
 

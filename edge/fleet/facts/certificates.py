@@ -9,7 +9,7 @@ import shlex
 
 from pyinfra.api.facts import FactBase
 
-from edge.fleet.facts._base import MappingFact
+from edge.fleet.facts.base import MappingFact
 
 
 class CertificateEnds(MappingFact[datetime.datetime]):

@@ -14,7 +14,7 @@ import yaml
 from pyinfra.api.facts import FactBase
 
 from edge.fleet.distros import k3s, microk8s
-from edge.fleet.facts._base import MappingFact, TextFact
+from edge.fleet.facts.base import MappingFact, TextFact
 from edge.fleet.gpu import nvidia
 from edge.status.devices import count_of, is_device
 

@@ -11,7 +11,7 @@ from typing import Any
 from pyinfra.api.facts import FactBase
 
 from edge.fleet import tools
-from edge.fleet.facts._base import MappingFact
+from edge.fleet.facts.base import MappingFact
 
 PENDING = ("pending-install", "pending-upgrade", "pending-rollback")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from edge.fleet.facts._base import MappingFact
+from edge.fleet.facts.base import MappingFact
 
 PROGRAMS = ("containerd", "dockerd", "crio", "podman")
 

@@ -8,7 +8,7 @@ import shlex
 
 from pyinfra.api.facts import FactBase
 
-from edge.fleet.facts._base import MappingFact, TextFact
+from edge.fleet.facts.base import MappingFact, TextFact
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, command, read_fact
 
 NAMESPACE = "fedfleet-bundle"
@@ -34,7 +34,7 @@ def verified(manifest: str, signature: str, signers: str) -> Commands:
         host.noop("this bundle is already verified")
         return
     own = shlex.quote(tools.SIGNERS)
-    install = _owner_files.writing([tools.SIGNERS], f"install -m 644 new.signers {own}")
+    install = owner_files.writing([tools.SIGNERS], f"install -m 644 new.signers {own}")
     lines = [
         "set -e",
         "umask 022",

@@ -15,7 +15,7 @@ from pyinfra.context import host
 from edge.fleet import tools
 from edge.fleet.facts.release import Blobs
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, command, read_fact
 from edge.fleet.transfer import send
 
@@ -36,7 +36,7 @@ def text(path: str, content: str, mode: str = "644") -> Commands:
     file, part = shlex.quote(path), shlex.quote(f"{path}.part")
     folder = shlex.quote(str(PurePosixPath(path).parent))
     written = f"umask 077 && mkdir -p -m 755 {folder} && cat > {part} && chmod {mode} {part} && sync {part}"
-    line = _owner_files.writing([path, f"{path}.part"], f"{written} && mv {part} {file}")
+    line = owner_files.writing([path, f"{path}.part"], f"{written} && mv {part} {file}")
     yield command(line, timeout_s=60, stdin=content)
 
 
@@ -46,7 +46,7 @@ def absent(path: str) -> Commands:
     if read_fact(FileOf, path=path) is None:
         host.noop(f"{path} is not there")
         return
-    yield command(_owner_files.keep([path]), f"&& rm -rf {shlex.quote(path)}", timeout_s=120)
+    yield command(owner_files.keep([path]), f"&& rm -rf {shlex.quote(path)}", timeout_s=120)
 
 
 @operation()

@@ -16,7 +16,7 @@ from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import BootId, FileOf
 from edge.fleet.gpu import nvidia
 from edge.fleet.gpu.nvidia import plugin_digest, plugin_values
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 from edge.fleet.operations.kube import digested
 
@@ -83,7 +83,7 @@ def toolkit(packages: Sequence[str] = ()) -> Commands:
         missing = "NVIDIA's package repository is not set up on this host, and the bundle has no gpu_packages"
         known = f"apt-cache show {nvidia.TOOLKIT} >/dev/null 2>&1"
         install = f"{{ {known} || {{ echo {shlex.quote(missing)} >&2; exit 1; }}; }} && {apt} {nvidia.TOOLKIT}"
-    line = _owner_files.writing([_TOOLKIT_CONFIG], f"export DEBIAN_FRONTEND=noninteractive; {install}")
+    line = owner_files.writing([_TOOLKIT_CONFIG], f"export DEBIAN_FRONTEND=noninteractive; {install}")
     yield command(mark_installed("toolkit"), line, timeout_s=600)
 
 

@@ -12,7 +12,7 @@ from pyinfra.context import host
 
 from edge.fleet import tools
 from edge.fleet.facts.release import HelmRelease, HelmVersion, Release, Revision
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, read_fact
 from fl.protocol import handshake
 
@@ -33,7 +33,7 @@ def program(version: str, sha256: str) -> Commands:
         return
     target = f"{tools.PROGRAMS}/helm"
     install = f"install -D -m 755 {blob(sha256)} {target}.new && mv {target}.new {target}"
-    yield command(_owner_files.writing([target, f"{target}.new"], install), timeout_s=60)
+    yield command(owner_files.writing([target, f"{target}.new"], install), timeout_s=60)
 
 
 def check_host_helm() -> None:

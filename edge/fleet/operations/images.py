@@ -10,11 +10,11 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
-from edge.fleet.facts import _pins
+from edge.fleet.facts import pins
 from edge.fleet.facts.release import Images
 from edge.fleet.operations.command import Commands, command, read_fact
 
-PINNED = _pins.PINNED
+PINNED = pins.PINNED
 """Label that exempts an image from kubelet garbage collection. An air-gapped host could not pull it again."""
 
 
@@ -35,7 +35,7 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
     pin = [f"{ctr} images label {shlex.quote(name)} {PINNED}" for name in names]
     existing = read_fact(Images, ctr=ctr)
     if all(existing.get(name) == digest for name in names):
-        if read_fact(_pins.PinnedImages, ctr=ctr).keys() >= set(names):
+        if read_fact(pins.PinnedImages, ctr=ctr).keys() >= set(names):
             host.noop(f"{reference} is there")
         else:  # imported by hand, or by an interrupted rollout
             yield command(" && ".join(pin), timeout_s=60)

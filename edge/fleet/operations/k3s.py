@@ -14,7 +14,7 @@ from edge.fleet.distros.k3s import unit as unit_of
 from edge.fleet.facts.cluster import K3sState
 from edge.fleet.facts.release import InstalledParts
 from edge.fleet.facts.system import FileOf
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 APPLIED = f"{tools.HOME}/k3s-applied"
@@ -53,7 +53,7 @@ def airgap_images(file: str, sha256: str) -> Commands:
         return
     target = shlex.quote(path)
     copy = f"mkdir -p {IMAGES} && cp {blob(sha256)} {target}.part && mv {target}.part {target}"
-    yield command(_owner_files.writing([path, f"{path}.part"], copy), timeout_s=300)
+    yield command(owner_files.writing([path, f"{path}.part"], copy), timeout_s=300)
 
 
 @operation()
@@ -81,7 +81,7 @@ def installed(version: str, role: str, binary: str, script: str) -> Commands:
         f"INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_START=true INSTALL_K3S_EXEC={role} sh {blob(script)} && "
         f"rm -f {APPLIED}"
     )
-    line = _owner_files.writing([*_INSTALLER_FILES, f"{PROGRAM}.new"], install)
+    line = owner_files.writing([*_INSTALLER_FILES, f"{PROGRAM}.new"], install)
     yield command(mark_installed("k3s"), line, timeout_s=300)
 
 
@@ -115,9 +115,9 @@ def removed() -> Commands:
         host.noop("k3s is not ours")
         return
     copies = [
-        _owner_files.keep([*_INSTALLER_FILES, "/etc/rancher/k3s", IMAGES], only=["!", "-path", SERVER.kubeconfig]),
-        _owner_files.keep_tree("/var/lib/rancher/k3s", without=_NOT_KEPT),
-        _owner_files.keep(_LINKS, only=["-type", "l", "!", "-lname", "k3s"]),
+        owner_files.keep([*_INSTALLER_FILES, "/etc/rancher/k3s", IMAGES], only=["!", "-path", SERVER.kubeconfig]),
+        owner_files.keep_tree("/var/lib/rancher/k3s", without=_NOT_KEPT),
+        owner_files.keep(_LINKS, only=["-type", "l", "!", "-lname", "k3s"]),
     ]
     yield command(" && ".join(copies), timeout_s=900)
     scripts = f"for s in {' '.join(UNINSTALLERS)}; do"
@@ -142,7 +142,7 @@ def kernel(path: str, content: str, part: str = "sysctl") -> Commands:
     )
     # Move the file into place last, so that its presence implies that the settings were applied.
     apply_and_save = f"cat > {file}.new && sysctl -q -p {file}.new && mv {file}.new {file}"
-    line = _owner_files.writing([path, f"{path}.new"], f"{before}; {apply_and_save}")
+    line = owner_files.writing([path, f"{path}.new"], f"{before}; {apply_and_save}")
     yield command(line, timeout_s=60, stdin=content)
 
 
@@ -154,4 +154,4 @@ def kernel_restored(path: str, part: str = "sysctl") -> Commands:
         return
     saved = f"{tools.INSTALLED}/{part}"
     restore = f"rm -f {shlex.quote(path)}; sysctl -q -p {saved}; rm -f {saved}"
-    yield command(f"{_owner_files.keep([path])} && {{ {restore}; }}", timeout_s=60)
+    yield command(f"{owner_files.keep([path])} && {{ {restore}; }}", timeout_s=60)

@@ -12,7 +12,7 @@ from edge.fleet import tools
 from edge.fleet.distros.microk8s import DATA, LAUNCH_CONFIGURATION, PROGRAM
 from edge.fleet.facts.cluster import MicroK8sState, SnapState
 from edge.fleet.facts.release import InstalledParts
-from edge.fleet.operations import _owner_files
+from edge.fleet.operations import owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, mark_installed, read_fact
 
 SNAPD = "{ command -v snap >/dev/null || { echo 'the host has no snapd: apt-get install snapd' >&2; exit 1; }; }"
@@ -72,7 +72,7 @@ def installed(
     if snap is None and launch_configuration:
         path = LAUNCH_CONFIGURATION
         write = f"umask 022 && mkdir -p $(dirname {path}) && rm -f {path} && cat > {path}"
-        yield command(_owner_files.writing([path], write), timeout_s=30, stdin=launch_configuration)
+        yield command(owner_files.writing([path], write), timeout_s=30, stdin=launch_configuration)
     if is_wanted:
         yield command("snap enable microk8s", timeout_s=300)
     elif snaps:
@@ -82,13 +82,13 @@ def installed(
             for assertion, file in snaps
         )
         prerequisites = " && ".join([SNAPD, _SEEDED, *(_require_snap(name, channel) for name in missing)])
-        install = _owner_files.writing(_CONFIGURATION, offline)
+        install = owner_files.writing(_CONFIGURATION, offline)
         yield command(f"{prerequisites} &&", mark_installed("microk8s"), install, timeout_s=900)
     elif snap:
         refresh = f"snap enable microk8s; snap refresh microk8s --channel={channel}"
-        yield command(_owner_files.writing(_CONFIGURATION, refresh), timeout_s=900)
+        yield command(owner_files.writing(_CONFIGURATION, refresh), timeout_s=900)
     else:
-        store = _owner_files.writing(_CONFIGURATION, f"snap install microk8s --classic --channel={channel}")
+        store = owner_files.writing(_CONFIGURATION, f"snap install microk8s --classic --channel={channel}")
         yield command(f"{SNAPD} && {_SEEDED} &&", mark_installed("microk8s"), store, timeout_s=900)
 
 
@@ -137,7 +137,7 @@ def addons(addons: Sequence[str]) -> Commands:
         return
     for name in missing:
         enable = f"{PROGRAM} enable {name} && {PROGRAM} status --wait-ready --timeout 120"
-        yield command(_owner_files.writing(_CONFIGURATION, enable), timeout_s=300)
+        yield command(owner_files.writing(_CONFIGURATION, enable), timeout_s=300)
 
 
 @operation()
@@ -146,6 +146,6 @@ def removed() -> Commands:
     if "microk8s" not in read_fact(InstalledParts):
         host.noop("microk8s is not ours")
         return
-    copies = _owner_files.keep([_SYSCTL, _UNIT_OVERRIDES])
-    copies += " && " + _owner_files.keep_tree("/var/snap/microk8s", without=_NOT_KEPT)
+    copies = owner_files.keep([_SYSCTL, _UNIT_OVERRIDES])
+    copies += " && " + owner_files.keep_tree("/var/snap/microk8s", without=_NOT_KEPT)
     yield command(f"{copies} && snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)

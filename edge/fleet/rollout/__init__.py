@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from edge.fleet import gate
-from edge.fleet._conformance import Verdict
 from edge.fleet.centre import Centre, CentreSiteStatus, approval_command
 from edge.fleet.config import Fleet
+from edge.fleet.conformance import Verdict
 from edge.fleet.connections import Answer, Connections
 from edge.fleet.desired_state import DesiredState
 from edge.fleet.rollout.state import UNTOUCHED, RolloutState, Store, WaveState, now

@@ -8,7 +8,7 @@ from typing import Literal
 
 import httpx
 
-from edge.fleet import _remembered
+from edge.fleet import remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
@@ -47,7 +47,7 @@ class AuditReporter:
     ) -> None:
         self._say, self._has_warned = say, False
         self._http: httpx.Client | None = None
-        if config is not None and config.control_plane is None and _remembered.is_used(config):
+        if config is not None and config.control_plane is None and remembered.is_used(config):
             self._http = _client_for(remembered_login.load(), config.timeout_s)
         if config is None or config.control_plane is None or config.token_file is None:
             return

@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Mapping
 from typing import Any
 
-from edge.fleet import _disk_space, _pins, _versions, gate, placement, skew
+from edge.fleet import cluster_versions, disk_space, gate, pins, placement, skew
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.config.dataset_config import describe_changes
 from edge.fleet.desired_state import DesiredState
@@ -123,16 +123,16 @@ def _warnings(
             found.append(f"the bundle has {title}, but not its {listed}: the host needs internet access")
     if system_images and system_images[0].endswith(":"):
         found.append(
-            f"the image tags of MicroK8s {_versions.desired_version(desired)} are unknown and were not checked"
+            f"the image tags of MicroK8s {cluster_versions.desired_version(desired)} are unknown and were not checked"
         )
     if desired.has_release:
         found += filter(None, (placement.node_name(desired, answers)[1], placement.storage_problem(desired, answers)))
         if not desired.site.proxy.credentials_file and gate.fact_value(answers, "SecretDigest") == "":
             found.append(f"the proxy's Secret {desired.proxy.secret} is missing: set proxy.credentials_file")
-    for finding, fix in _pins.superseded(gate.fact_value(answers, "PinnedImages") or {}, desired.distro.ctr):
+    for finding, fix in pins.superseded(gate.fact_value(answers, "PinnedImages") or {}, desired.distro.ctr):
         found.append(f"{finding}: {fix}")
-    found += [finding for finding, _ in _disk_space.shortages(desired, answers)]
-    if warning := _versions.upgrade_warning(desired, answers):
+    found += [finding for finding, _ in disk_space.shortages(desired, answers)]
+    if warning := cluster_versions.upgrade_warning(desired, answers):
         found.append(warning)
     return found
 
@@ -142,7 +142,7 @@ def _system_images(answers: Mapping[str, Any], desired: DesiredState) -> tuple[s
     if deployed := gate.fact_value(answers, "SystemImages"):
         imported = gate.fact_value(answers, "Images") or {}
         return tuple(name for name in deployed if name not in imported)
-    return microk8s.system_images(_versions.desired_version(desired))
+    return microk8s.system_images(cluster_versions.desired_version(desired))
 
 
 def _is_bundled(name: str, desired: DesiredState) -> bool:

@@ -2,7 +2,7 @@
 
 The *link* is the site's process that connects to the gateway of the *centre*, the deployment that runs SuperLink. The
 SuperNode activates the site's node through this endpoint, and keeps it online with heartbeats and ``pull-messages``.
-It never gets a message, because ``edge.link.direct`` checks each one against the owner's policy for the runner.
+It never gets a message, because ``edge.link`` checks each one against the owner's policy for the runner.
 
 Flower's client waits 30 s for a response, and sleeps 3 s after an empty ``pull-messages``. That call is therefore held
 for nearly as long, which keeps an idle site cheap for the centre. A call that would exceed Flower's timeout gets status
@@ -23,7 +23,7 @@ from typing import Any
 from edge.connection.centre import CentreClient, Response
 from edge.connection.channel import LostError
 from edge.link.status import Status
-from edge.link.superlink._stand_in import UNKNOWN_NODE, StandIn
+from edge.link.superlink.stand_in import UNKNOWN_NODE, StandIn
 from fl.errors import RefusedError
 from fl.flower.wire import fleet
 

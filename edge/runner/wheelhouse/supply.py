@@ -12,8 +12,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from edge.runner.clientapp import App
-from edge.runner.wheelhouse import _programs
+from edge.runner.task.clientapp import App
+from edge.runner.wheelhouse import programs
 from edge.runner.wheelhouse.resolver import Resolver, modules_in
 from edge.runner.wheelhouse.wheels import SupplyError, Wheel, list_wheels
 from fl import console
@@ -131,7 +131,7 @@ class Supply:
                 part.mkdir(mode=0o700, parents=True, exist_ok=True)
                 for wheel in wheels:
                     wheel.unpack(part, beat)
-                _programs.write(part)
+                programs.write(part)
                 part.rename(directory)
             finally:
                 shutil.rmtree(part, ignore_errors=True)

@@ -1,6 +1,7 @@
 """The seed of a site's training: public in a simulation, and secret for custom code at a deployed site.
 
-The key of a run comes from ``edge.runner.run_secrets``. See "Secret generators" in ``docs/design/tasks-at-sites.md``.
+The key of a run comes from ``edge.runner.state.run_secrets``. See "Secret generators" in
+``docs/design/tasks-at-sites.md``.
 """
 
 from __future__ import annotations

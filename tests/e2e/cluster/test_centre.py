@@ -10,7 +10,7 @@ import pytest
 
 from edge.fleet.centre import CentreCommand
 from edge.fleet.config import CentreSection
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from helm.tools import program
 from tests.support.cluster.centre import HOME, NAMESPACE
 from tests.support.cluster.kube import KUBECONFIG

@@ -13,7 +13,7 @@ import onnxruntime
 import psutil
 import pytest
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from fl.privacy import ledger
 from tests.support import proxies, walkthrough
 from tests.support.cluster.held_run import HeldRun, app_digest

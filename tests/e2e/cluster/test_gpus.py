@@ -9,10 +9,10 @@ import yaml
 
 from edge.fleet.gpu import nvidia
 from edge.home import Home
-from edge.runner.pods import failures, spec
-from edge.runner.pods.config import PodConfig
-from edge.runner.pods.devices import DeviceWatch
-from edge.runner.pods.spec import Owner, PodParameters
+from edge.runner.executors.pods import failures, spec
+from edge.runner.executors.pods.config import PodConfig
+from edge.runner.executors.pods.devices import DeviceWatch
+from edge.runner.executors.pods.spec import Owner, PodParameters
 from fl.config import load
 from tests.support.charts import NEWEST, manifests, of_kind, tools
 from tests.support.cluster.kube import KUBECONFIG, UNSCHEDULABLE

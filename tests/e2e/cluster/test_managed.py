@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import yaml
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from fl import cli
 from helm.tools import program
 from tests.support.cluster.chart_values import merged

@@ -11,7 +11,7 @@ import httpx
 import pandas as pd
 import pytest
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from fl.report.analysis import AnalysisResult
 from fl.system.network import ports
 from helm.tools import program

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import tomli_w
 
-from edge.runner.pods.spec import SITE
+from edge.runner.executors.pods.spec import SITE
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.privacy.ledger import FILE, Ledger

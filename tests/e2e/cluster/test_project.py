@@ -15,7 +15,7 @@ import yaml
 from packaging.utils import canonicalize_name
 from safetensors.torch import load_file
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from fl.commands.wheels.image import Image
 from fl.system.processes import supervision
 from tests.support import pages

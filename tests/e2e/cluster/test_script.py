@@ -9,9 +9,9 @@ import pytest
 import tomli_w
 from safetensors.numpy import load_file
 
-from edge.fleet._images.engines import ENGINES
-from edge.fleet._images.environments import Environment
-from edge.runner.pods.spec import MANAGED_BY
+from edge.fleet.images.engines import ENGINES
+from edge.fleet.images.environments import Environment
+from edge.runner.executors.pods.spec import MANAGED_BY
 from tests.e2e.cluster.test_project import Researcher, as_owner, studies
 from tests.support import script_projects
 from tests.support.cluster import built

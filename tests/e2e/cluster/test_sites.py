@@ -2,7 +2,7 @@
 
 import pytest
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from tests.support.cluster.sites import ARBITRARY_IDS, SITES, helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from edge.runner.pods.spec import MANAGED_BY
+from edge.runner.executors.pods.spec import MANAGED_BY
 from server.client import Client
 from tests.e2e.test_pipeline import DEFINITION
 from tests.support import flwr_cli

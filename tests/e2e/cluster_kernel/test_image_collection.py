@@ -12,8 +12,8 @@ import tarfile
 
 import pytest
 
-from edge.fleet import _pins, tools
-from edge.fleet.facts._pins import PinnedImages
+from edge.fleet import pins, tools
+from edge.fleet.facts.pins import PinnedImages
 from edge.fleet.facts.release import Images
 from tests.support.cluster import closed_network
 from tests.support.cluster.built import TESTED
@@ -117,7 +117,7 @@ def test_a_pinned_task_image_survives_the_collection_of_unpinned_images_and_stil
         host.apply("localhost/repaired:1", host.variant(pause, "repaired"), is_interrupted=is_interrupted)
     for version in ("9", "10", "11", "12"):
         host.apply(f"localhost/upgraded:{version}", host.variant(pause, version))
-    ((_, unpin),) = _pins.superseded(PinnedImages().process(host.listing()), host.ctr)
+    ((_, unpin),) = pins.superseded(PinnedImages().process(host.listing()), host.ctr)
     shell(unpin)
 
     def tags():
@@ -133,7 +133,7 @@ def test_a_pinned_task_image_survives_the_collection_of_unpinned_images_and_stil
     assert imported - tags() == {"localhost/control:1", "localhost/upgraded:9"}
 
     container = {"name": "task", "image": f"localhost/task@{task['digest']}", "imagePullPolicy": "Never"}
-    container["command"] = ["python", "-c", "import edge.runner.pods.agent; print('ready for tasks')"]
+    container["command"] = ["python", "-c", "import edge.runner.executors.pods.agent; print('ready for tasks')"]
     pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "task", "namespace": "default"}}
     kube.apply(json.dumps(pod | {"spec": {"restartPolicy": "Never", "containers": [container]}}))
 

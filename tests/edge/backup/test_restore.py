@@ -14,10 +14,10 @@ import threading
 
 import pytest
 
-from edge._console import users
 from edge.backup import contents, restorer, writer
-from edge.egress import ledger_guard, ledgers
-from edge.egress.log import read_head
+from edge.console import users
+from edge.owner.egress import ledger_guard, ledgers
+from edge.owner.egress.log import read_head
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.secagg import ledger as secagg
 from fl.secagg.storage import load_ledger, save_ledger

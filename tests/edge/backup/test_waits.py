@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from edge._console import users
-from edge.approvals import store
-from edge.egress import ledger_guard, spending
+from edge.console import users
+from edge.owner.approvals import store
+from edge.owner.egress import ledger_guard, spending
 from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.link import marks

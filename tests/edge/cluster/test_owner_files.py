@@ -4,9 +4,10 @@ import shutil
 
 import pytest
 
-from edge import egress, site
+from edge import site
 from edge.cluster import identity, owner_files
 from edge.home import Home
+from edge.owner import egress
 from fl.errors import ConfigError, RefusedError
 from fl.policy import reloading
 from fl.policy.loader import Policy

@@ -9,7 +9,7 @@ import types
 
 from kubernetes.config import incluster_config
 
-from edge.cluster._api import ApiServer
+from edge.cluster.api import ApiServer
 from fl.link import certificates
 
 

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from edge._console import app, sessions, users
-from edge.approvals import store
+from edge.console import app, sessions, users
 from edge.home import _ConsoleSettings
+from edge.owner.approvals import store
 from fl import cli
 from fl.errors import ConfigError, StorageError
 from tests.support.approvals import a_home

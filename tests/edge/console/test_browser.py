@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from edge import datasets
-from edge._console import egress, users
-from edge.approvals import decisions
-from edge.egress import _pause
+from edge.console import egress, users
+from edge.owner import datasets
+from edge.owner.approvals import decisions
+from edge.owner.egress import site_pause
 from fl.policy.loader import Policy, sign
 from fl.protocol.study import Study
 from fl.secagg.identity import Identity
@@ -153,7 +153,7 @@ def test_a_pause_after_the_session_has_ended_and_from_an_outdated_page(home, pag
     press(page, "Pause the site")
     sign_in(page, users.add(home, "Ola"))
     assert "Your session had ended" in check(page, "restored")
-    assert _pause.since_s(home) is None
+    assert site_pause.since_s(home) is None
     press(page, "Pause the site")
     assert "This site is paused" in check(page, "paused-activity")
     assert "This site is paused" in check(page, "paused-studies", "/")

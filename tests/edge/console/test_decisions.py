@@ -12,8 +12,8 @@ import threading
 
 import pytest
 
-from edge._console import worker
-from edge.approvals import _binding, _people, _waiting, decisions, store
+from edge.console import worker
+from edge.owner.approvals import binding, decisions, people_counts, store, study_waits
 from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
@@ -124,7 +124,7 @@ def test_only_one_of_several_simultaneous_decisions_applies(home):
 
     def require_undecided(stored):
         if stored.decision:
-            raise _binding.ChangedError("already decided")
+            raise binding.ChangedError("already decided")
 
     def reject(name):
         together.wait()
@@ -132,7 +132,7 @@ def test_only_one_of_several_simultaneous_decisions_applies(home):
 
     with concurrent.futures.ThreadPoolExecutor(4) as pool:
         attempts = [pool.submit(reject, name) for name in "abcd"]
-    assert sum(isinstance(attempt.exception(), _binding.ChangedError) for attempt in attempts) == 3
+    assert sum(isinstance(attempt.exception(), binding.ChangedError) for attempt in attempts) == 3
     assert logged(home, "user") == [(store.entries(home)[0].decision.by,)]
 
 
@@ -183,7 +183,10 @@ def test_a_readers_error_is_shown_without_the_name_that_it_quotes(home, http, tm
     (tmp_path / "heart" / "t.csv").unlink()
     (tmp_path / "heart" / "Ola Hansen.csv").write_text("id,age\np1,55\n")
     page = sign_in(http, home, path=waiting(home))
-    assert "Hansen" in _people.count(home, Policy.from_file(home.policy), store.entries(home)[0]).counts[0].not_counted
+    assert (
+        "Hansen"
+        in people_counts.count(home, Policy.from_file(home.policy), store.entries(home)[0]).counts[0].not_counted
+    )
     assert "could not be counted" in page.text
     assert "Hansen" not in page.text
 
@@ -241,9 +244,9 @@ def test_a_study_is_titled_by_its_purpose_and_waits_only_while_a_run_does(home, 
     path = waiting(home, **options)
     waiting(home, run="run-2", **options)
     assert "«Sepsis&#34; &lt;b&gt;approved»" in re.search("<h3>.*</h3>", sign_in(http, home).text)[0]
-    for number in _waiting.open_runs(home):
+    for number in study_waits.open_runs(home):
         assert section_of(http, path) == "waiting"
-        _waiting.note_ended(home, [number])
+        study_waits.note_ended(home, [number])
     assert section_of(http, path) == "undecided"
     waiting(home, run="run-2", run_id=2, **options)
     assert section_of(http, path) == "waiting"

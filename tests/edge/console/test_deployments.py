@@ -9,11 +9,11 @@ import re
 import pytest
 import tomli_w
 
-from edge._console import users
-from edge._notify import events, wording
-from edge._notify.notifier import Notifier
-from edge.approvals import store
+from edge.console import users
 from edge.home import _ConsoleSettings
+from edge.notify import events, wording
+from edge.notify.notifier import Notifier
+from edge.owner.approvals import store
 from fl.system.network.ports import free_port
 from tests.support import console_seeds as seeds
 from tests.support.browser import Watched, launched

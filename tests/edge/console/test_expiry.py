@@ -6,8 +6,8 @@ import time
 import pytest
 
 from edge import upgrade
-from edge._console import users
-from edge.link import _upkeep
+from edge.console import users
+from edge.link import upkeep
 from edge.status import console_users
 from edge.status.console_users import DAY_S
 from fl import cli
@@ -33,7 +33,7 @@ def fl(home, capsys):
 
 
 def warnings(home, day):
-    return [line for line in _upkeep.warnings(home, time.time() + day * DAY_S) if "console token" in line]
+    return [line for line in upkeep.warnings(home, time.time() + day * DAY_S) if "console token" in line]
 
 
 def test_a_token_and_its_session_end_after_90_days_with_two_weeks_of_notice(home):

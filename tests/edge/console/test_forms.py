@@ -2,10 +2,10 @@
 
 import pytest
 
-from edge._console import users, worker
-from edge.approvals import decisions, store
-from edge.egress import _pause
-from edge.egress.reader import Reader
+from edge.console import users, worker
+from edge.owner.approvals import decisions, store
+from edge.owner.egress import site_pause
+from edge.owner.egress.reader import Reader
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
 from tests.support import form_contract
@@ -59,7 +59,7 @@ def prepare(home, action):
     """Put the site in a state in which it offers the form, and return the form's page."""
     policy = Policy.from_file(home.policy)
     if action == "resume":
-        _pause.pause(home)
+        site_pause.pause(home)
     if action in ("pause", "resume"):
         return "/activity"
     if action == "settle":

@@ -8,9 +8,9 @@ import threading
 import pytest
 from fastapi.testclient import TestClient
 
-from edge._console import egress, users, worker
-from edge.egress import acceptance
-from edge.reports._privacy_budget import budget_summary
+from edge.console import egress, users, worker
+from edge.owner.egress import acceptance
+from edge.reports.privacy_budget import budget_summary
 from fl.policy.templates import PRESETS
 from fl.privacy.ledger import ledger_path
 from fl.protocol.study import Study

@@ -14,8 +14,8 @@ import httpx
 import psutil
 import pytest
 
-from edge._console import users
-from edge._console.worker import Workers
+from edge.console import users
+from edge.console.worker import Workers
 from fl.errors import FLError, ProcessError
 from fl.link import certificates
 from fl.system.machine import cgroup
@@ -99,7 +99,7 @@ def test_a_worker_gives_way_before_a_task_would_be_killed_for_memory(tmp_path, m
 
 def test_a_site_does_not_import_the_console_nor_the_console_a_reader():
     program = (
-        "import sys, edge.site; assert 'edge._console' not in sys.modules\n"
-        "import edge._console.server; assert not {'pyarrow', 'torch', 'onnxruntime', 'server'} & set(sys.modules)"
+        "import sys, edge.site; assert 'edge.console' not in sys.modules\n"
+        "import edge.console.server; assert not {'pyarrow', 'torch', 'onnxruntime', 'server'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from edge._console import egress, users, worker
-from edge.approvals import store
-from edge.egress import _pause
+from edge.console import egress, users, worker
+from edge.owner.approvals import store
+from edge.owner.egress import site_pause
 from fl.errors import NotNowError
 from tests.support import console_seeds as seeds
 from tests.support.cohort_site import GLM, TRAINING, CohortSite
@@ -119,7 +119,7 @@ def test_a_pause_is_stated_everywhere_and_nothing_runs(site, http):
     site.fl("pause")
     texts = every_account_of(site, http, study) | {path: read(http, path) for path in seeds.READ_ONLY_PAGES}
     texts["status"] = site.fl("status")
-    assert without(texts, _pause.notice(site.home)) == []
+    assert without(texts, site_pause.notice(site.home)) == []
     assert "No study is running" in texts["/activity"]
     assert "current run" not in texts["status"]
     site.fl("resume")

@@ -25,7 +25,7 @@ FACTS = [
     f"{name}.{cls.__name__}"
     for name, module in modules(facts)
     for cls in vars(module).values()
-    if inspect.isclass(cls) and issubclass(cls, FactBase) and cls.__module__ == module.__name__ and name != "_base"
+    if inspect.isclass(cls) and issubclass(cls, FactBase) and cls.__module__ == module.__name__ and name != "base"
 ]
 OPERATIONS = [
     f"{name}.{key}"

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from paramiko import SSHConfig
 
-from edge.fleet import _conformance, bundle
+from edge.fleet import bundle, conformance
 from edge.fleet.commands.session import open_fleet
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
@@ -227,10 +227,10 @@ def test_an_inventory_replaces_only_a_generated_one(fleet):
 
 
 def test_the_gate_understands_the_errors_of_the_real_fl(fleet, capsys):
-    line = _conformance.command(open_fleet(fleet / "fleet.yaml").wanted["a"], checks_gpu=False)
-    words = line.partition(" -- fl ")[2].replace(_conformance.SITE_HOME, "no-site").split()
+    line = conformance.command(open_fleet(fleet / "fleet.yaml").wanted["a"], checks_gpu=False)
+    words = line.partition(" -- fl ")[2].replace(conformance.SITE_HOME, "no-site").split()
     run(words)
-    verdict = _conformance.read_verdict(capsys.readouterr().out.splitlines(), [])
+    verdict = conformance.read_verdict(capsys.readouterr().out.splitlines(), [])
     assert verdict.outcome == "interrupted"
     assert "no-site" in verdict.summary
 

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from edge.fleet import _disk_space
+from edge.fleet import disk_space
 from edge.fleet.doctor import findings
 from edge.fleet.manifest import Blob
 from tests.edge.fleet.test_doctor import DISK, NOW, WELL
@@ -51,7 +51,7 @@ def disk(free_mib=0, mount="/"):
     ids=["bare", "fits", "two disks", "partly uploaded", "not imported", "upgrade"],
 )
 def test_only_what_the_host_lacks_is_counted(session, facts, needed_gb):
-    shortages = _disk_space.shortages(session.wanted["a"], {DISK: disk(), **facts})
+    shortages = disk_space.shortages(session.wanted["a"], {DISK: disk(), **facts})
     matches = [re.search(r"on (\S+), about (\d+)", finding) for finding, _ in shortages]
     assert {match[1]: round(int(match[2]) * 2**20 / 1e9, 1) for match in matches} == needed_gb
 
@@ -61,13 +61,13 @@ def test_a_rollout_that_adds_nothing_needs_no_space(session, is_running):
     desired = session.wanted["a"]
     images = {image.reference: image.digest for image in desired.images if is_running}
     answers = INSTALLED | {DISK: disk(), "Blobs()": desired.blobs, "Images()": images}
-    assert not list(_disk_space.shortages(desired, answers))
+    assert not list(disk_space.shortages(desired, answers))
 
 
 def test_the_unpacked_size_is_read_from_a_layer_if_it_is_plausible(tmp_path):
     def estimate(content):
         (tmp_path / "layer").write_bytes(content)
-        return _disk_space.unpacked_bytes(tmp_path / "layer", len(content))
+        return disk_space.unpacked_bytes(tmp_path / "layer", len(content))
 
     layer = tar({"file": random.Random(1).randbytes(50_000).hex().encode()}, gzipped=False)
     assert estimate(layer) == estimate(gzip.compress(layer)) == len(layer)
@@ -98,5 +98,5 @@ def test_only_the_upload_counts_if_the_clusters_image_store_is_unknown(session):
     desired = dataclasses.replace(
         desired, site=dataclasses.replace(desired.site, distro="existing", kubernetes=kubernetes)
     )
-    assert list(_disk_space.shortages(desired, {DISK: disk(2000)}))
-    assert not list(_disk_space.shortages(desired, {DISK: disk(3000)}))
+    assert list(disk_space.shortages(desired, {DISK: disk(2000)}))
+    assert not list(disk_space.shortages(desired, {DISK: disk(3000)}))

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from edge.fleet import gate
-from edge.fleet._downloads import publishers
+from edge.fleet.downloads import publishers
 from tests.support.fleet import made
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.extended]  # all tests share one slow rollout

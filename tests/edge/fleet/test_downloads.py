@@ -17,9 +17,9 @@ import pytest
 import yaml
 
 import fl
-from edge.fleet import _architectures, _bundle_file, _bundle_parts, bundle
-from edge.fleet._downloads import client
-from edge.fleet._images.recipe import Recipe
+from edge.fleet import bundle, bundle_file, bundle_parts, cpu_architectures
+from edge.fleet.downloads import client
+from edge.fleet.images.recipe import Recipe
 from fl import console
 from fl.cli import run
 from fl.config import charts
@@ -120,7 +120,7 @@ def test_one_command_builds_a_signed_bundle_for_each_architecture(project, mirro
         chain = re.findall(r"(?:\A|\n\n)type: (.*)", project.content(manifest.all("snap-assertion")[-1]).decode())
         assert chain == ["account-key", "account", "snap-declaration", "snap-revision"]
         # The K3s images, four packages, and the pulled images
-        assert list(_architectures.read(project.out, manifest).values()) == [(architecture,)] * (5 + len(IMAGES))
+        assert list(cpu_architectures.read(project.out, manifest).values()) == [(architecture,)] * (5 + len(IMAGES))
         assert f"linux/{architecture}".encode() in project.content(manifest.images[0].blobs[-1])
 
 
@@ -299,7 +299,7 @@ def test_entries_override_the_pinned_files(project, mirror):
 def test_an_invalid_bundle_file_is_refused_without_showing_secrets(tmp_path, keys, words):
     (tmp_path / "bundle.yaml").write_text(yaml.safe_dump({"distro": "k3s", **keys}))
     with pytest.raises(ConfigError, match=re.escape(words)) as caught:
-        _bundle_file.read(tmp_path / "bundle.yaml")
+        bundle_file.read(tmp_path / "bundle.yaml")
     assert "secret" not in caught.value.message
 
 
@@ -477,7 +477,7 @@ def test_an_image_from_a_real_registry_has_the_digest_that_skopeo_pushed(project
 
 def test_the_images_to_build_follow_the_keys_and_the_entries(project):
     project.write(distro="k3s", gpu=True, cuda=[12, 13], serving=True, images=[project.images[1]])
-    names = _bundle_parts._own_images(_bundle_file.read(project.source))
+    names = bundle_parts._own_images(bundle_file.read(project.source))
     references = [Recipe(name=name, architecture="amd64", base="own").reference for name in names]
     expected = ("site", "site-cuda12", "site-cuda", "serving")
     assert references == [f"localhost/fl-{name}:{fl.__version__}" for name in expected]

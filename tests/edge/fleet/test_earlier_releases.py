@@ -7,7 +7,7 @@ import types
 import pytest
 import yaml
 
-from edge.fleet import _conformance, skew
+from edge.fleet import conformance, skew
 from edge.fleet.centre import CentreCommand
 from edge.fleet.config import CentreSection
 from fl import __version__
@@ -70,11 +70,11 @@ def test_the_released_chart_accepts_the_generated_values(release, site, tmp_path
 @PREVIOUS
 def test_the_health_gate_understands_the_conformance_test(release, tmp_path):
     desired = open_with(release, tmp_path, SITES).wanted["plain"]
-    arguments = _conformance.command(desired, checks_gpu=True).partition(" -- fl ")[2]
+    arguments = conformance.command(desired, checks_gpu=True).partition(" -- fl ")[2]
     done = subprocess.run([*release.fl, *shlex.split(arguments)], capture_output=True, text=True, check=False)
-    verdict = _conformance.read_verdict(done.stdout.splitlines(), done.stderr.splitlines())
+    verdict = conformance.read_verdict(done.stdout.splitlines(), done.stderr.splitlines())
     assert verdict.outcome == "interrupted", verdict.summary  # it accepts the command, and finds no site here
-    assert _conformance.SITE_HOME in verdict.summary
+    assert conformance.SITE_HOME in verdict.summary
 
 
 def test_a_released_bundle_opens_and_is_outdated_or_refused(release, tmp_path):

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from edge.fleet._init import command, detection, host_list, texts
-from edge.fleet._init.host_list import Entry
-from edge.fleet._init.openssh import Contact
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import SshConfig
 from edge.fleet.desired_state import chart_values
+from edge.fleet.init import command, detection, host_list, texts
+from edge.fleet.init.host_list import Entry
+from edge.fleet.init.openssh import Contact
 from edge.fleet.rollout.waves import waves_of
 from edge.fleet.trust import HostKey
 from fl import cli

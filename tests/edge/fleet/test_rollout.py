@@ -16,7 +16,7 @@ from edge.fleet.commands.session import open_fleet
 from edge.fleet.gate import HealthGate
 from edge.fleet.rollout import Rollout
 from edge.fleet.rollout.state import begin
-from edge.status._conformance import as_document
+from edge.status.conformance import as_document
 from edge.status.selftest import Check
 from fl.errors import BusyError, UnreachableError
 from tests.support.fleet import made

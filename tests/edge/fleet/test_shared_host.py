@@ -2,8 +2,8 @@
 
 import pytest
 
-from edge.fleet._init.detection import OWN_KUBECONFIGS
 from edge.fleet.commands.maintenance_commands import _remove_sites
+from edge.fleet.init.detection import OWN_KUBECONFIGS
 from tests.edge.fleet.test_distros import bundle_of
 from tests.support.fleet import made
 

@@ -5,9 +5,9 @@ import tomllib
 import pytest
 import tomli_w
 
-from edge.admission import admit
-from edge.fleet import _smoke_data
+from edge.fleet import smoke_data
 from edge.fleet.smoke import text_for
+from edge.owner.admission import admit
 from edge.reports import dataset_check
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
@@ -57,21 +57,21 @@ def test_sites_that_the_file_names_stay_if_they_are_canaries(run_file):
 
 def test_only_a_run_on_the_synthetic_dataset_is_unmasked_without_saying_so(run_file):
     assert "secagg" not in tomllib.loads(text_for(run_file, ["berlin"]))
-    run_file.write_text(_smoke_data.RUN_FILE.replace("secagg = false\n", ""))
+    run_file.write_text(smoke_data.RUN_FILE.replace("secagg = false\n", ""))
     assert tomllib.loads(text_for(run_file, ["berlin"]))["secagg"] is False
 
 
 def test_a_strict_canary_trains_on_the_synthetic_dataset_unasked_but_not_on_its_records(tmp_path):
     home = a_home(tmp_path / "site", STRICT)
-    (entry,) = _smoke_data.added_to({}, takes_runs=True)["datasets"]
+    (entry,) = smoke_data.added_to({}, takes_runs=True)["datasets"]
     allowed = {"smoke": entry["allow"], "records": {"categories": entry["allow"]["categories"]}}
     datasets = {}
     for name, allow in allowed.items():
         (directory := home.path / "data" / name).mkdir(parents=True)
-        (directory / "points.csv").write_text(_smoke_data.table())
+        (directory / "points.csv").write_text(smoke_data.table())
         datasets[name] = {"path": str(directory), "population": name, "allow": allow}
     home.datasets.write_text(tomli_w.dumps({"datasets": datasets}))
-    table = tomllib.loads(_smoke_data.RUN_FILE)["task"]
+    table = tomllib.loads(smoke_data.RUN_FILE)["task"]
 
     def train(dataset):
         admission = admit(home, home.site(), Policy.from_file(home.policy), a_request(TRAIN, table, dataset=dataset))

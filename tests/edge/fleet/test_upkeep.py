@@ -9,7 +9,7 @@ import pytest
 
 from edge.fleet import doctor
 from edge.fleet.config import Fleet
-from edge.fleet.deploys import _renewal
+from edge.fleet.deploys import renewal
 from edge.fleet.distros import k3s
 from fl.link import certificates
 from tests.support.fleet import made
@@ -24,7 +24,7 @@ def test_the_timer_renews_only_a_certificate_that_is_due(tmp_path, days_left, is
         certificate = certificates.authority(key, "k3s", since=until - datetime.timedelta(days=365), until=until)
         path.write_bytes(certificates.pem(certificate))
     distro = dataclasses.replace(k3s.SERVER, certificates={str(path): "echo renewing"})
-    line = _renewal.service_text(distro).partition("ExecStart=")[2]
+    line = renewal.service_text(distro).partition("ExecStart=")[2]
     done = subprocess.run(shlex.split(line), capture_output=True, text=True, check=False)
     assert ("renewing" in done.stdout) is is_renewed
     assert bool(done.returncode) is (days_left is None)

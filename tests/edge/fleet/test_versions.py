@@ -5,10 +5,10 @@ import datetime
 import pytest
 import yaml
 
-from edge.fleet import _bundle_checks, _bundle_file, _versions, bundle, preflight
-from edge.fleet._init import texts
+from edge.fleet import bundle, bundle_checks, bundle_file, cluster_versions, preflight
 from edge.fleet.facts.host_setup import HostSetup
 from edge.fleet.facts.survey import plain
+from edge.fleet.init import texts
 from edge.fleet.rollout import plan
 from fl import __version__, cli
 from tests.edge.fleet.test_distros import snap
@@ -28,16 +28,16 @@ def microk8s_site(folder, **kubernetes):
 
 def written_versions(hosts, folder):
     (folder / "bundle.yaml").write_text(texts.bundle_file(hosts))
-    spec = _bundle_file.read(folder / "bundle.yaml")
+    spec = bundle_file.read(folder / "bundle.yaml")
     sites = fleet_of(hosts, folder).sites
     assert {site.kubernetes.channel for site in sites if site.distro == "microk8s"} == {spec.channel}
     return {"k3s": spec.k3s.version, "microk8s": spec.channel}
 
 
 def test_init_and_the_example_name_the_versions_for_new_fleets(tmp_path):
-    assert written_versions([detected("a"), detected("b", distro="microk8s")], tmp_path) == _versions.NEW_FLEET
+    assert written_versions([detected("a"), detected("b", distro="microk8s")], tmp_path) == cluster_versions.NEW_FLEET
     example = yaml.safe_load((ROOT / "examples/fleet/bundle.yaml").read_text())
-    assert {"k3s": example["k3s"]["version"], "microk8s": example["channel"]} == _versions.NEW_FLEET
+    assert {"k3s": example["k3s"]["version"], "microk8s": example["channel"]} == cluster_versions.NEW_FLEET
 
 
 def test_init_keeps_the_versions_that_a_fleet_has_installed(tmp_path):
@@ -72,14 +72,14 @@ def test_a_fleet_file_without_a_channel_keeps_its_own_with_one_warning(tmp_path,
 def test_a_version_is_supported_until_its_end_of_life():
     versions = ["1.9/stable", "1.35-strict/stable", "v1.36.5+k3s1", "latest/edge", "1.99/stable", ""]
     today = datetime.date(2027, 3, 1)
-    assert [version for version in versions if _versions.is_unsupported(version, today)] == versions[:2]
+    assert [version for version in versions if cluster_versions.is_unsupported(version, today)] == versions[:2]
 
 
 @pytest.mark.parametrize(("age_days", "message"), [(121, "121 days old"), (400, "end of life")])
 def test_a_release_refuses_old_pins(age_days, message):
-    checks.check_pins(_versions.K3S_RELEASED)
+    checks.check_pins(cluster_versions.K3S_RELEASED)
     with pytest.raises(checks.ReleaseError, match=message):
-        checks.check_pins(_versions.K3S_RELEASED + datetime.timedelta(age_days))
+        checks.check_pins(cluster_versions.K3S_RELEASED + datetime.timedelta(age_days))
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_sudo_rs_needs_microk8s_1_35(tmp_path, output, channel, is_refused):
 )
 def test_a_host_with_cgroup_v1_does_not_get_a_kubelet_that_refuses_it(tmp_path, kubernetes, installed, is_refused):
     answers = {"CgroupVersion()": 1, "SnapState()": {"version": installed}}
-    assert bool(_bundle_checks.problems(microk8s_site(tmp_path, **kubernetes), answers)) == is_refused
+    assert bool(bundle_checks.problems(microk8s_site(tmp_path, **kubernetes), answers)) == is_refused
 
 
 def test_a_plan_warns_of_a_skipped_version_and_of_the_images_that_the_host_names(tmp_path):
@@ -160,10 +160,12 @@ def test_the_checks_use_the_channel_of_the_bundles_snap(project, tmp_path, capsy
     desired = session.wanted["a"]
     session._warn_of_versions()
     assert "MicroK8s 1.34/stable is past" in capsys.readouterr().err
-    assert _bundle_checks.problems(desired, {"CgroupVersion()": 1}) == []
-    assert "not v1.36.0 to 1.34/stable" in _versions.upgrade_warning(desired, {"SnapState()": {"version": "v1.36.0"}})
+    assert bundle_checks.problems(desired, {"CgroupVersion()": 1}) == []
+    assert "not v1.36.0 to 1.34/stable" in cluster_versions.upgrade_warning(
+        desired, {"SnapState()": {"version": "v1.36.0"}}
+    )
     answers = {"HostSetup()": plain(HostSetup().process(["sudo-rs 0.2.8"]))}
-    problems = preflight.problems(_versions.with_bundled_channel(desired), answers, {"gateway": GATEWAY})
+    problems = preflight.problems(cluster_versions.with_bundled_channel(desired), answers, {"gateway": GATEWAY})
     assert "sudo" in [check for check, _, _ in problems]
 
 
@@ -171,5 +173,5 @@ def test_the_checks_use_the_channel_of_the_bundles_snap(project, tmp_path, capsy
 def test_a_snap_that_stays_is_not_checked_as_an_upgrade(tmp_path, revision, parts):
     desired = microk8s_site(tmp_path, channel="1.36/stable")
     answers = {"SnapState()": {"version": "v1.34.1", "revision": revision}, "InstalledParts()": parts}
-    assert _versions.upgrade_warning(desired, answers) == ""
-    assert _bundle_checks.problems(desired, answers | {"CgroupVersion()": 1}) == []
+    assert cluster_versions.upgrade_warning(desired, answers) == ""
+    assert bundle_checks.problems(desired, answers | {"CgroupVersion()": 1}) == []

@@ -1,8 +1,7 @@
 import pytest
 
 from edge.connection import limits
-from edge.link import renewal, status, trust
-from edge.link.direct import direct_outbox
+from edge.link import outbox, renewal, status, trust
 
 
 @pytest.fixture(autouse=True)
@@ -12,4 +11,4 @@ def soon(monkeypatch):
     monkeypatch.setattr(limits, "POLL_S", 0.1)
     monkeypatch.setattr(renewal, "POLL_S", 0.1)
     monkeypatch.setattr(trust, "POLL_S", 0.1)
-    monkeypatch.setattr(direct_outbox, "LONGEST_PAUSE_S", 1.0)
+    monkeypatch.setattr(outbox, "LONGEST_PAUSE_S", 1.0)

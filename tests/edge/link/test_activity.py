@@ -7,12 +7,12 @@ import os
 import pytest
 from flwr.proto import message_pb2
 
-from edge.link import _activity
-from edge.runner import _heartbeat
-from edge.spool import _kept_replies, datagrams, studies
+from edge.link import activity
+from edge.runner import heartbeat as heartbeat_module
+from edge.spool import datagrams, stored_replies, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
-from edge.status import _work_directories
+from edge.status import work_directories
 from fl.flower.wire import deadlines
 from fl.link import link_pb2 as link
 from fl.link import link_pb2 as wire
@@ -26,10 +26,10 @@ CANCELLED = wire.Settlement.CANCELLED
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr(_activity, "TICK_S", 0.02)
-    monkeypatch.setattr(_activity, "FIRST_AFTER_S", 0.0)
-    monkeypatch.setattr(_activity, "INTERVAL_S", 0.5)
-    monkeypatch.setattr(_heartbeat, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(activity, "TICK_S", 0.02)
+    monkeypatch.setattr(activity, "FIRST_AFTER_S", 0.0)
+    monkeypatch.setattr(activity, "INTERVAL_S", 0.5)
+    monkeypatch.setattr(heartbeat_module, "INTERVAL_S", 0.0)
 
 
 async def started(it, *, run="heart", is_resumable=True):
@@ -37,7 +37,7 @@ async def started(it, *, run="heart", is_resumable=True):
     it.centre.study = Study(run=run).to_json()
     message = await it.centre.deliver(content=b"round 1")
     await arrived(it.home, message)
-    heartbeat = _heartbeat.Heartbeat(it.home)
+    heartbeat = heartbeat_module.Heartbeat(it.home)
     heartbeat.begin(id_of(message))
     heartbeat.is_resumable, heartbeat.shares_progress = is_resumable, True
     heartbeat.note_progress(0.39)
@@ -62,7 +62,7 @@ async def test_the_state_follows_the_runners_heartbeat_and_is_silent_without_it(
         message, heartbeat = await started(it)
         await reported(it, message, "working", heartbeat, tenths=3)
         await reported(it, waiting := await it.centre.deliver(), "queued", heartbeat)
-        monkeypatch.setattr(_activity, "RUNNER_SILENT_S", 0.1)
+        monkeypatch.setattr(activity, "RUNNER_SILENT_S", 0.1)
         await reported(it, message, "silent", tenths=3)
         await reported(it, waiting, "silent")
         await answer(it.home, waiting)
@@ -71,11 +71,11 @@ async def test_the_state_follows_the_runners_heartbeat_and_is_silent_without_it(
 
 @scenario()
 async def test_waking_from_standby_is_not_silence(it, monkeypatch):
-    monkeypatch.setattr(_activity, "RUNNER_SILENT_S", 0.01)
+    monkeypatch.setattr(activity, "RUNNER_SILENT_S", 0.01)
     message = await it.centre.deliver()
     for _ in range(2):
         await reported(it, message, "starting")
-    monkeypatch.setattr(_activity, "RUNNER_START_S", 0.0)
+    monkeypatch.setattr(activity, "RUNNER_START_S", 0.0)
     await reported(it, message, "silent")
 
 
@@ -83,19 +83,19 @@ async def test_waking_from_standby_is_not_silence(it, monkeypatch):
 async def test_a_new_fraction_waits_for_the_interval_and_never_decreases(it, monkeypatch):
     message, heartbeat = await started(it)
     await reported(it, message, "working", heartbeat, tenths=3)
-    monkeypatch.setattr(_activity, "INTERVAL_S", 600.0)
+    monkeypatch.setattr(activity, "INTERVAL_S", 600.0)
     for fraction in (0.7, 0.1, float("nan"), float("inf"), -1.0, "a record", None):
         heartbeat.note_progress(fraction)
     await reported(it, await it.centre.deliver(), "queued", heartbeat)
     assert it.centre.activity[-1].requests[0].tenths == 3
-    monkeypatch.setattr(_activity, "INTERVAL_S", 0.5)
+    monkeypatch.setattr(activity, "INTERVAL_S", 0.5)
     await reported(it, message, "working", heartbeat, tenths=7)
 
 
 @scenario()
 async def test_nothing_is_sent_for_a_young_request(it, monkeypatch):
     await until(lambda: it.centre.stream is not None)
-    monkeypatch.setattr(_activity, "FIRST_AFTER_S", 600.0)
+    monkeypatch.setattr(activity, "FIRST_AFTER_S", 600.0)
     await started(it)
     await asyncio.sleep(0.2)
     assert not it.centre.activity
@@ -151,11 +151,11 @@ async def test_a_stop_does_not_make_the_repeated_request_start_the_work_again(it
 async def test_kept_replies_are_deleted_when_their_run_has_ended_or_they_are_old(it):
     for run_id in (1, 2, 3):
         studies.store(it.home, run_id, Study(run=f"run-{run_id}"))
-        _kept_replies.path_of(it.home, run_id, "train").mkdir(parents=True)
-    os.utime(_kept_replies.path_of(it.home, 3, "train"), (0, 0))
+        stored_replies.path_of(it.home, run_id, "train").mkdir(parents=True)
+    os.utime(stored_replies.path_of(it.home, 3, "train"), (0, 0))
     it.centre.unwanted = [1]
     await it.centre.send(ended_runs=[1, 2])
-    await until(lambda: [entry.run for entry in _kept_replies.entries(it.home)] == ["run-2"])
+    await until(lambda: [entry.run for entry in stored_replies.entries(it.home)] == ["run-2"])
 
 
 @scenario()
@@ -163,18 +163,18 @@ async def test_a_resumable_run_keeps_its_work_directory_for_its_lifetime_but_not
     it.centre.unwanted, it.centre.resumable = [1, 2, 3], [2, 3]
     for run_id, run in enumerate(("completed", "paused", "forgotten"), 1):
         studies.store(it.home, run_id, Study(run=run))
-        _kept_replies.path_of(it.home, run_id, "train").mkdir(parents=True)
-        directory = _work_directories.note_use(it.home, run, run_id, "heart")
+        stored_replies.path_of(it.home, run_id, "train").mkdir(parents=True)
+        directory = work_directories.note_use(it.home, run, run_id, "heart")
     os.utime(directory.path, (0, 0))
     await it.centre.send(ended_runs=[1, 2, 3])
-    await until(lambda: not _kept_replies.entries(it.home) and len(_work_directories.entries(it.home)) < 2)
+    await until(lambda: not stored_replies.entries(it.home) and len(work_directories.entries(it.home)) < 2)
     it.centre.activity.clear()
     await it.centre.send(ended_runs=[2])
     await until(lambda: it.centre.activity)  # so the first answer has had all its effects
-    assert [entry.run for entry in _work_directories.entries(it.home)] == ["paused"]
+    assert [entry.run for entry in work_directories.entries(it.home)] == ["paused"]
     it.centre.resumable = []
     await it.centre.send(ended_runs=[2])
-    await until(lambda: not _work_directories.entries(it.home))
+    await until(lambda: not work_directories.entries(it.home))
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,10 @@ import random
 import pytest
 from flwr.proto.message_pb2 import Message
 
-from edge._permits import permit, store
-from edge.egress import _pause
-from edge.link import _clearance
-from edge.link.direct.direct_outbox import DirectOutbox
+from edge.link import clearance
+from edge.link.outbox import DirectOutbox
+from edge.owner.egress import site_pause
+from edge.owner.permits import permit, store
 from edge.spool.inbox import Inbox
 from fl.causes import Cause, Reason
 from fl.flower.wire import messages
@@ -30,7 +30,7 @@ UPDATE = random.Random(1).randbytes(300_000)
 
 @pytest.fixture(autouse=True)
 def short_polls(monkeypatch):
-    monkeypatch.setattr(_clearance, "POLL_S", 0.05)
+    monkeypatch.setattr(clearance, "POLL_S", 0.05)
     monkeypatch.setattr(permit, "SETTLE_S", 0)
 
 
@@ -80,7 +80,7 @@ async def test_a_pause_stops_an_upload(it):
     it.home.policy.write_text(POLICY + "limits.upload_mbit_per_s = 0.05\n")
     await deliver()
     await until(lambda: "put" in it.centre.file_calls)
-    _pause.pause(it.home)
+    site_pause.pause(it.home)
     reason = await refusal(it)
     assert reason.cause is Cause.OWNER
     assert reason.until_s
@@ -110,11 +110,11 @@ async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, content
         path.write_bytes(content)
     await deliver()
     reason = await refusal(it)
-    assert reason.text == _clearance.UNPERMITTED
+    assert reason.text == clearance.UNPERMITTED
     assert reason.until_s
     (entry,) = entries(it.home, "withheld")
-    assert (entry["outcome"], entry["run_id"], entry["reason"]) == ("unsent", "7", _clearance.UNPERMITTED)
-    assert entries(it.home, "reply")[-1]["refusal"] == _clearance.UNPERMITTED
+    assert (entry["outcome"], entry["run_id"], entry["reason"]) == ("unsent", "7", clearance.UNPERMITTED)
+    assert entries(it.home, "reply")[-1]["refusal"] == clearance.UNPERMITTED
 
 
 @scenario()
@@ -123,13 +123,13 @@ async def test_an_error_without_a_permit_is_withheld_too(it):
     await arrived(it.home, message)
     head = pending_message(message.head).head
     Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, Reason("patient 17")))
-    assert _clearance.UNPERMITTED in (await refusal(it)).text
+    assert clearance.UNPERMITTED in (await refusal(it)).text
     assert len(heads(it)) == 1
 
 
 @scenario(start=False)
 async def test_the_links_own_refusal_has_a_permit_that_outlasts_a_restart(it):
-    _pause.pause(it.home)
+    site_pause.pause(it.home)
     async with link(it):
         message = await it.centre.deliver()
         await refusal(it)
@@ -142,9 +142,9 @@ async def test_the_links_own_refusal_has_a_permit_that_outlasts_a_restart(it):
 @scenario()
 async def test_an_error_whose_permit_cannot_be_written_leaves_from_memory_and_is_not_stored(it):
     it.home.permits.write_text("")
-    _pause.pause(it.home)
+    site_pause.pause(it.home)
     await it.centre.deliver()
-    assert _pause.REASON in (await refusal(it)).text
+    assert site_pause.REASON in (await refusal(it)).text
     assert not Inbox(it.home).replies()
 
 
@@ -168,17 +168,17 @@ async def test_a_permit_survives_a_power_failure(it, monkeypatch, is_error):
 @scenario()
 async def test_a_pause_that_the_link_never_saw_still_discards_the_reply(it):
     _, deliver = await admitted(it)
-    _pause.pause(it.home)
-    _pause.resume(it.home)
+    site_pause.pause(it.home)
+    site_pause.resume(it.home)
     await deliver()
     assert "paused this site after the task began" in (await refusal(it)).text
 
 
 @scenario()
 async def test_a_paused_site_downloads_nothing(it):
-    _pause.pause(it.home)
+    site_pause.pause(it.home)
     await it.centre.deliver(model=b"a model")
-    assert _pause.REASON in (await refusal(it)).text
+    assert site_pause.REASON in (await refusal(it)).text
     assert not it.centre.file_calls
 
 
@@ -192,7 +192,7 @@ async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it
     orphan.touch()
     for path in (needed, orphan):
         os.utime(path, (0, 0))
-    monkeypatch.setattr(_clearance, "KEPT_POLL_S", 0)  # before the link has verified the reply's file
+    monkeypatch.setattr(clearance, "KEPT_POLL_S", 0)  # before the link has verified the reply's file
     async with link(it):
         await until(lambda: not orphan.exists())
     assert needed.exists()

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from flwr.proto import fleet_pb2, message_pb2
 
 from edge.connection.signing import PUBLIC_KEY, SIGNATURE, TIMESTAMP
-from edge.link.superlink import _stand_in, endpoint
-from edge.spool import _standby
+from edge.link.superlink import endpoint, stand_in
+from edge.spool import standby
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre
@@ -64,8 +64,8 @@ def test_a_poll_never_returns_a_message_even_if_the_centre_sends_one(tmp_path, m
 def test_in_standby_the_link_polls_and_needs_the_supernode_only_for_an_unknown_node(tmp_path, monkeypatch):
     async def scenario():
         async with world(tmp_path, centre=Sending(), standby_after_s=0.01) as it:
-            marker = _standby.marker(it.home, _standby.SUPERNODE)
-            with contextlib.closing(NotificationSocket(_standby.socket_path(it.home))):
+            marker = standby.marker(it.home, standby.SUPERNODE)
+            with contextlib.closing(NotificationSocket(standby.socket_path(it.home))):
                 await SuperNode(it).pull()
                 await until(lambda: len(it.calls("pull-messages")) > 3)
                 assert marker.exists()
@@ -73,7 +73,7 @@ def test_in_standby_the_link_polls_and_needs_the_supernode_only_for_an_unknown_n
                 await until(lambda: not marker.exists())
 
     monkeypatch.setattr(endpoint, "HOLD_S", 0.7)
-    monkeypatch.setattr(_stand_in, "RETRY_S", 0.01)
+    monkeypatch.setattr(stand_in, "RETRY_S", 0.01)
     asyncio.run(scenario())
 
 

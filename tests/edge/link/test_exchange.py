@@ -6,12 +6,11 @@ import errno
 
 import pytest
 
-from edge import egress
-from edge.egress.log import read_head
-from edge.link import show, status
-from edge.link.direct import direct_outbox, exchange, intake
+from edge.link import exchange, intake, outbox, show, status
+from edge.owner import egress
+from edge.owner.egress.log import read_head
 from edge.request import SiteRequest
-from edge.spool import _standby, datagrams, studies
+from edge.spool import datagrams, standby, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from fl.causes import Cause, Reason
@@ -33,7 +32,7 @@ LARGE = b"u" * (INLINE_FILE_BYTES + 1)
 def short_polls(monkeypatch):
     monkeypatch.setattr(intake, "POLL_S", 0.05)
     monkeypatch.setattr(exchange, "POLL_S", 0.05)
-    monkeypatch.setattr(direct_outbox, "RETRY_S", 0.05)
+    monkeypatch.setattr(outbox, "RETRY_S", 0.05)
 
 
 def is_empty(home):
@@ -74,7 +73,7 @@ async def test_only_the_first_message_of_a_run_costs_calls_and_small_files_trave
 
 @scenario()
 async def test_messages_cause_no_report_and_no_status_write(it, monkeypatch):
-    monkeypatch.setattr(direct_outbox, "UNSENT_S", 60)
+    monkeypatch.setattr(outbox, "UNSENT_S", 60)
     monkeypatch.setattr(status, "ROUTINE_WRITE_S", 60)
     ticks, as_dict = [], it.status.as_dict
     monkeypatch.setattr(it.status, "as_dict", lambda: ticks.append(None) or as_dict())
@@ -259,8 +258,8 @@ async def test_the_key_route_has_no_effect(it):
 
 @scenario(start=False)
 async def test_files_without_a_reply_are_deleted_but_not_while_the_runner_may_be_writing_one(it, monkeypatch):
-    monkeypatch.setattr(direct_outbox, "SWEEP_EVERY_S", 0.01)
-    monkeypatch.setattr(direct_outbox, "SWEEP_RETRY_S", 0.01)
+    monkeypatch.setattr(outbox, "SWEEP_EVERY_S", 0.01)
+    monkeypatch.setattr(outbox, "SWEEP_RETRY_S", 0.01)
     stray = it.home.files / "up" / f"{'a' * 64}.{'b' * 64}"
     async with link(it):
         update = await answer(it.home, await it.centre.deliver(), b"an update")
@@ -316,7 +315,7 @@ async def test_an_unreadable_reply_becomes_an_error_reply_and_the_next_one_is_se
 
 @scenario()
 async def test_the_status_shows_a_delayed_reply_which_only_the_owner_can_read(it, monkeypatch):
-    monkeypatch.setattr(direct_outbox, "UNSENT_S", 0)
+    monkeypatch.setattr(outbox, "UNSENT_S", 0)
     await SuperNode(it).activate()
     await answer(it.home, await it.centre.deliver(), LARGE)
     await until(lambda: "replies to reach" in (status.read(it.home) or {}).get("waits_for", ""))
@@ -446,8 +445,8 @@ async def test_an_announced_run_needs_the_runner_unless_the_site_takes_no_work(i
     Inbox(it.home).store_run(RUN, b"")
     await it.centre.send(expects_run=True, ended_runs=[RUN])
     await until(lambda: not Inbox(it.home).has_run(RUN))
-    _standby.marker(it.home, _standby.SUPERNODE).touch()
-    assert _standby.is_runner_needed(it.home) == is_woken
-    assert _standby.take_announcement(it.home) == is_woken
-    assert not _standby.is_runner_needed(it.home)
+    standby.marker(it.home, standby.SUPERNODE).touch()
+    assert standby.is_runner_needed(it.home) == is_woken
+    assert standby.take_announcement(it.home) == is_woken
+    assert not standby.is_runner_needed(it.home)
     assert not it.centre.calls

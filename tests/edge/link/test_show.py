@@ -10,7 +10,7 @@ import pytest
 
 from edge.link import show
 from edge.spool import datagrams
-from edge.status import _isolation, probe
+from edge.status import isolation, probe
 from fl import cli
 from fl.errors import RefusedError
 from fl.link import report
@@ -80,7 +80,7 @@ def test_an_unenforced_network_policy_is_in_the_report_for_the_centre(tmp_path):
     async def scenario():
         async with world(tmp_path, pods="pods.toml") as it:
             for is_isolated in (False, True):
-                _isolation.record(it.home, is_isolated=is_isolated)
+                isolation.record(it.home, is_isolated=is_isolated)
                 assert report.from_json(it.status.report().to_json()).lacks_task_isolation is not is_isolated
 
     asyncio.run(scenario())

@@ -9,9 +9,9 @@ import random
 import grpc
 import pytest
 
-from edge.connection import _striping
-from edge.connection._striping import STRIPES, Striping
+from edge.connection import striping as striping_module
 from edge.connection.channel import LostError
+from edge.connection.striping import STRIPES, Striping
 from fl.link import link_pb2 as link
 from fl.link import stripes
 from tests.support.link.file_centre import FileCentre
@@ -170,8 +170,8 @@ def test_an_invalid_stripe_is_refused(tmp_path, stripe, stripes):
 )
 def test_only_a_connection_that_a_buffer_limits_is_striped(monkeypatch, rtt_s, line, buffer, allowed, size, is_striped):
     """TCP doubles its window in each round trip, up to the buffer or the line's capacity."""
-    monkeypatch.setattr(_striping.Striping, "_keep", lambda self, channels: None)
-    monkeypatch.setattr(_striping.Striping, "_take", lambda self: [])
+    monkeypatch.setattr(striping_module.Striping, "_keep", lambda self, channels: None)
+    monkeypatch.setattr(striping_module.Striping, "_take", lambda self: [])
     striping, now_s = Striping(rtt_s, dial=object), 0.0
     is_limited, found = striping.watch(allowed, lambda: now_s), False
     for sent in range(MIB, size, MIB):

@@ -10,13 +10,13 @@ import time
 import pytest
 import tomli_w
 
-from edge._console import users
-from edge._notify import history, notifier
-from edge._notify.events import Event
-from edge.approvals import store
-from edge.commands._notify import send_test
+from edge.commands.notify_commands import send_test
+from edge.console import users
 from edge.link.show import status_now
-from edge.status import _deliveries
+from edge.notify import history, notifier
+from edge.notify.events import Event
+from edge.owner.approvals import store
+from edge.status import deliveries
 from fl.errors import ConfigError, NotNowError
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import FILE, Charge, Ledger
@@ -298,10 +298,10 @@ def test_a_webhook_uses_only_the_configured_proxy(site, monkeypatch):
 
 
 def test_changed_settings_need_a_restart_and_select_the_kinds(site):
-    _deliveries.record_start(site.home, site.home.site())
-    assert _deliveries.warnings(site.home, site.home.site(), is_running=True) == []
+    deliveries.record_start(site.home, site.home.site())
+    assert deliveries.warnings(site.home, site.home.site(), is_running=True) == []
     site.configure(webhook=site.webhook, about=["budget.ends"])
-    assert "restart the site" in _deliveries.warnings(site.home, site.home.site(), is_running=True)[0]
+    assert "restart the site" in deliveries.warnings(site.home, site.home.site(), is_running=True)[0]
     site.submit()
     assert site.poll() == []
 
@@ -328,5 +328,12 @@ edge.home.Home(pathlib.Path(sys.argv[1])).site()
 print(*sys.modules)
 """
     modules = set(subprocess.check_output([sys.executable, "-c", code, a_home(tmp_path).path], text=True).split())
-    assert "edge.admission" in modules
-    assert not modules & {"edge._console", "edge._notify", "edge.approvals._review", "fl.notify", "fl.web", "smtplib"}
+    assert "edge.owner.admission" in modules
+    assert not modules & {
+        "edge.console",
+        "edge.notify",
+        "edge.owner.approvals.review",
+        "fl.notify",
+        "fl.web",
+        "smtplib",
+    }

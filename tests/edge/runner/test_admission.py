@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from edge.admission import admit
 from edge.home import Home
+from edge.owner.admission import admit
 from edge.spool import studies
 from fl.flower import records
 from fl.flower.wire import bundles, messages

@@ -12,9 +12,9 @@ import pytest
 
 from edge.home import Home
 from edge.link.show import status_now
-from edge.runner._conformance import app, gpu_scheduling
-from edge.runner.pods import _network_probe
-from edge.runner.pods.config import PodConfig
+from edge.runner.conformance import app, gpu_scheduling
+from edge.runner.executors.pods import network_probe
+from edge.runner.executors.pods.config import PodConfig
 from fl import cli
 from fl.system.network import ports
 from tests.support import standin_gpu
@@ -25,9 +25,9 @@ from tests.support.waiting import wait_until
 
 IMPATIENT_RUNNER = """
 import runpy
-from edge.runner._conformance import pods
-from edge.runner.pods import _network_probe
-pods.ROOM_WITHIN_S = _network_probe.SETTLE_S = 0.5
+from edge.runner.conformance import pods
+from edge.runner.executors.pods import network_probe
+pods.ROOM_WITHIN_S = network_probe.SETTLE_S = 0.5
 runpy.run_module("edge.runner", run_name="__main__")
 """
 HIDE_TORCH = """
@@ -57,7 +57,7 @@ class Pods(LocalPods):
     def start(self, namespace, secret):
         if self.is_enforcing:
             instructions = json.dumps({"port": ports.free_port(), "settle_s": 0})
-            secret["data"][_network_probe.FILE] = base64.b64encode(instructions.encode()).decode()
+            secret["data"][network_probe.FILE] = base64.b64encode(instructions.encode()).decode()
         super().start(namespace, secret)
 
 
@@ -305,7 +305,7 @@ def test_a_pod_that_the_cluster_refuses_fails_with_the_clusters_reason(pod_site,
 def test_a_runner_ends_although_sigterm_arrived_in_a_finaliser(tmp_path, pods):
     script = """
 import runpy, signal
-from edge.runner.pods.executor import PodExecutor
+from edge.runner.executors.pods.executor import PodExecutor
 class Garbage:
     def __del__(self):
         signal.raise_signal(signal.SIGTERM)
@@ -320,13 +320,13 @@ runpy.run_module("edge.runner", run_name="__main__")
 
 
 def test_the_probe_waits_for_a_late_policy_and_concludes_nothing_without_the_runner(tmp_path):
-    with contextlib.closing(_network_probe.Listener(0)) as allowed, concurrent.futures.ThreadPoolExecutor() as pool:
-        denied = _network_probe.Listener(0)
+    with contextlib.closing(network_probe.Listener(0)) as allowed, concurrent.futures.ThreadPoolExecutor() as pool:
+        denied = network_probe.Listener(0)
         connections = []
         denied.verify_request = lambda request, address: connections.append(address)
-        (tmp_path / _network_probe.FILE).write_bytes(denied.instructions(waits_for_policy=True))
-        result = pool.submit(_network_probe.probe, "127.0.0.1", allowed.server_address[1], tmp_path, 60)
+        (tmp_path / network_probe.FILE).write_bytes(denied.instructions(waits_for_policy=True))
+        result = pool.submit(network_probe.probe, "127.0.0.1", allowed.server_address[1], tmp_path, 60)
         wait_until(lambda: connections)
         denied.close()
-        assert result.result() == _network_probe.ISOLATED
-    assert _network_probe.probe("127.0.0.1", allowed.server_address[1], tmp_path, 0.1) == ""
+        assert result.result() == network_probe.ISOLATED
+    assert network_probe.probe("127.0.0.1", allowed.server_address[1], tmp_path, 0.1) == ""

@@ -1,8 +1,8 @@
 """A real runner logs the study, approval and selections of each reply."""
 
-from edge.approvals import decisions, store
-from edge.egress.export import Selection
 from edge.home import Home
+from edge.owner.approvals import decisions, store
+from edge.owner.egress.export import Selection
 from edge.reports import egress_report
 from edge.spool import studies
 from fl.flower import records

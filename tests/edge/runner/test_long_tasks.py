@@ -6,12 +6,12 @@ import re
 import numpy as np
 import pytest
 
-from edge.runner import clientapp
-from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
-from edge.runner.pods._heartbeats import Heartbeats
-from edge.runner.pods.config import PodConfig
-from edge.runner.pods.executor import PodExecutor
+from edge.runner.executors.interface import Execution
+from edge.runner.executors.pods.config import PodConfig
+from edge.runner.executors.pods.executor import PodExecutor
+from edge.runner.executors.pods.heartbeats import Heartbeats
+from edge.runner.task import clientapp
 from fl import disclosure
 from fl.config import load
 from fl.errors import RefusedError
@@ -20,8 +20,8 @@ from fl.flower.wire import bundles
 from fl.policy import loss
 from fl.protocol.operations import Train
 from fl.system.network import ports
-from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
-from tests.edge.runner.test_pods import IMAGE, write_message
+from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401  # a fixture
+from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
 from tests.support.policy_site import privacy
 from tests.support.probe_apps import HEAD, PROJECT, app_of
 

@@ -6,10 +6,11 @@ import json
 import numpy as np
 import pytest
 
-from edge.approvals import store
 from edge.home import Home
-from edge.runner import _stored_code, clientapp
-from edge.runner.warm._working_copies import MAX_COPIES, WorkingCopies
+from edge.owner.approvals import store
+from edge.runner.executors.warm.working_copies import MAX_COPIES, WorkingCopies
+from edge.runner.task import clientapp
+from edge.runner.wheelhouse import stored_code
 from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
@@ -20,7 +21,7 @@ from fl.protocol.approval import is_pending
 from fl.protocol.operations import Initialise, Ping, Train
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
 from server.flower.runs import PYPROJECT
-from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
+from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_requirements import OTHER_IMAGE, pods  # noqa: F401
 from tests.support import approvals
 from tests.support.wheels import build_wheel
@@ -225,5 +226,5 @@ def test_a_review_never_takes_its_own_environment_for_the_task_image(pending_hom
 @pytest.mark.parametrize(("task", "words"), [(TASK["name"], "is not approved"), ("other:Task", "does not have")])
 def test_an_owners_command_runs_only_the_approved_code_of_its_task(pending_home, task, words):
     (entry,) = store.entries(pending_home)
-    with pytest.raises(RefusedError, match=words), _stored_code.unpacked(pending_home, entry.id, task):
+    with pytest.raises(RefusedError, match=words), stored_code.unpacked(pending_home, entry.id, task):
         pass

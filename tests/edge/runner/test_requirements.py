@@ -5,18 +5,18 @@ import hashlib
 import pytest
 
 from edge.home import Home
-from edge.runner import clientapp
-from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
-from edge.runner.pods.config import PodConfig
-from edge.runner.pods.executor import PodExecutor
+from edge.runner.executors.interface import Execution
+from edge.runner.executors.pods.config import PodConfig
+from edge.runner.executors.pods.executor import PodExecutor
+from edge.runner.task import clientapp
 from fl.config import load
 from fl.errors import ConfigError
 from fl.flower.wire import messages
 from fl.protocol.requirements import REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report, Unmet
 from fl.system.network import ports
-from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
-from tests.edge.runner.test_pods import IMAGE, write_message
+from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401
+from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
 from tests.support.egress import entries
 from tests.support.policies import opened
 from tests.support.wheels import app_requiring, build_wheel

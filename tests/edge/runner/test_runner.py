@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, RecordDict
 
-from edge.runner.clientapp import AppError, unpack
+from edge.runner.task.clientapp import AppError, unpack
 from tests.support.policies import OPEN, opened
 from tests.support.probe_apps import PROJECT, app_of
 from tests.support.waiting import wait_until

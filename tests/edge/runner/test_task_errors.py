@@ -6,20 +6,20 @@ import re
 import numpy as np
 import pytest
 
-from edge.runner import clientapp
-from edge.runner._task_executor import Execution
 from edge.runner.config import Limits
-from edge.runner.pods.config import PodConfig
-from edge.runner.pods.executor import PodExecutor
+from edge.runner.executors.interface import Execution
+from edge.runner.executors.pods.config import PodConfig
+from edge.runner.executors.pods.executor import PodExecutor
+from edge.runner.task import clientapp
 from fl.config import load
 from fl.data.access import DataAccess
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.protocol.operations import CheckData, Train
 from fl.system.network import ports
+from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401  # a fixture
+from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
-from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
-from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.failing_project import FILES, line_of
 from tests.support.policy_site import privacy
 from tests.support.probe_apps import PROJECT

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from edge.home import TASKS_LOG, Home
-from edge.runner._reuse import Reuse
-from edge.runner._task_timer import TaskTimer
-from edge.runner.outcome import TaskOutcome
-from edge.runner.run_step import RunStep
+from edge.runner.executors.reuse import Reuse
+from edge.runner.task.outcome import TaskOutcome
+from edge.runner.task.run_step import RunStep
+from edge.runner.task_timer import TaskTimer
 from edge.spool import studies
-from edge.status import _round_times
-from edge.status._round_times import Recorder, SiteRound
+from edge.status import round_times
+from edge.status.round_times import Recorder, SiteRound
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.protocol.port import Request
@@ -50,7 +50,7 @@ def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, pol
     assert (reply.failure, reply.arrays["1.bias"].shape) == (None, (10,))
 
     site.wait_said(f"run {run_id}, train")
-    saved = _round_times.read(home)[0]
+    saved = round_times.read(home)[0]
     assert (saved.run, saved.round) == (f"run-{run_id}", 1)
     assert saved.parts_s["loading"] >= 0.2
     assert saved.parts_s["training"] >= 0.3
@@ -84,16 +84,16 @@ def test_the_report_names_the_setting_that_would_keep_the_process(reuse, result,
 
 def test_the_status_adds_up_the_tasks_of_the_last_round_that_trained(tmp_path):
     home = Home(tmp_path)
-    (tmp_path / _round_times.FILE).write_text("[1")
+    (tmp_path / round_times.FILE).write_text("[1")
     recorder = Recorder(home)
     shown = []
     for number in (1, 2):
         keys = SiteRound(run="a", round=number, parts_s={"starting": 1.0})
         mask = SiteRound(run="a", round=number, parts_s={"loading": 20.0, "training": 5.0}, not_kept="why")
         recorder.add(keys, starts_round=True, trains=False)
-        assert [saved.round for saved in _round_times.read(home)] == list(range(1, number))
+        assert [saved.round for saved in round_times.read(home)] == list(range(1, number))
         recorder.add(mask, starts_round=False, trains=True)
         recorder.add(keys, starts_round=False, trains=False)
-        shown += map(_round_times.describe, _round_times.read(home))
+        shown += map(round_times.describe, round_times.read(home))
     times = "27.0 s (starting 2.0 s, loading 20.0 s, training 5.0 s)"
     assert shown == [f"run a, round 1: {times}", f"run a, round 2: {times}; each task starts a new process: why"]

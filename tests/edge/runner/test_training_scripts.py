@@ -9,11 +9,11 @@ import shutil
 import numpy as np
 import pytest
 
-from edge.approvals import store
 from edge.home import Home
-from edge.link._clearance import erase_withdrawn
+from edge.link.clearance import erase_withdrawn
+from edge.owner.approvals import store
 from edge.spool import studies
-from edge.status import _work_directories
+from edge.status import work_directories
 from fl import cli
 from fl.config import to_dict
 from fl.flower import records, signing
@@ -171,7 +171,7 @@ def test_the_review_shows_the_command_and_a_revocation_ends_the_script_and_erase
     (pid,) = (path.name for path in site.home.glob("work/*/content/files/[0-9]*"))
     fl("study", "revoke", study.id, "--reason", "consent")
     assert site.node.take().has_error()
-    assert not _work_directories.entries(home)
+    assert not work_directories.entries(home)
     wait_until(lambda: not os.path.exists(f"/proc/{pid}/exe"))
 
 
@@ -196,7 +196,7 @@ def test_the_link_erases_a_work_directory_after_a_withdrawal(site, fl, tmp_path,
     project = bundled(tmp_path, stateless(), arguments=WITH_WORK)
     assert ask(site, project, Initialise(), run_id=6).arrays
     erase_withdrawn(home, home.site())
-    assert _work_directories.entries(home)
+    assert work_directories.entries(home)
     if withdrawal == "dataset":
         home.datasets.write_text("[datasets]\n")
     elif withdrawal == "noise":
@@ -205,7 +205,7 @@ def test_the_link_erases_a_work_directory_after_a_withdrawal(site, fl, tmp_path,
     else:
         fl("pause")
     erase_withdrawn(home, home.site())
-    assert bool(_work_directories.entries(home)) == (withdrawal == "pause")
+    assert bool(work_directories.entries(home)) == (withdrawal == "pause")
     if withdrawal == "pause":
         fl("resume")
 
@@ -215,7 +215,7 @@ def test_a_work_directory_beyond_the_owners_limit_ends_the_task(site, tmp_path, 
     inside = f"(args.work / 'large').write_bytes(bytes(2 << 20)); __import__('time').sleep({wait_s})"
     reason = ask(site, bundled(tmp_path, stateless(script(inside=inside)), arguments=WITH_WORK), run_id=70 + wait_s)
     assert "exceeds the 1 MiB that the site allows" in reason
-    assert not _work_directories.entries(Home(site.home))
+    assert not work_directories.entries(Home(site.home))
 
 
 def test_a_flower_app_gets_a_work_directory_on_request(site):

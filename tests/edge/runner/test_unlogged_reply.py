@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from edge import egress
 from edge.home import Home
+from edge.owner import egress
 from edge.runner.runner import _UNSTORED
 from edge.spool.datagrams import NotificationSocket
 from tests.support.egress import entries, findings

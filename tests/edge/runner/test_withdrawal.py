@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from flwr.proto.message_pb2 import Message
 
-from edge._permits import store
-from edge.egress import _pause
-from edge.egress.reader import Reader
 from edge.home import Home
+from edge.owner.egress import site_pause
+from edge.owner.egress.reader import Reader
+from edge.owner.permits import store
 from fl.flower.wire import messages
 from tests.support.local_pods import LocalPods
 from tests.support.permits import decide, declare
@@ -34,7 +34,7 @@ WITHDRAWALS = {
     "revoked": lambda home: decide(home, "revoke"),
     "rejected": lambda home: decide(home, "reject"),
     "offers no default dataset": lambda home: home.datasets.write_text("[datasets]\n"),
-    "paused": _pause.pause,
+    "paused": site_pause.pause,
 }
 _run_ids = itertools.count(1)
 
@@ -46,7 +46,7 @@ class Approved:
         self.site = site
         self.home = Home(site.home)
         self.run_id = next(_run_ids)
-        _pause.resume(self.home)
+        site_pause.resume(self.home)
         shutil.rmtree(self.home.approvals, ignore_errors=True)
         site.policy.write_text(POLICY)
         data = declare(self.home, f"data-{self.run_id}")

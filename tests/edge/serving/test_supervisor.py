@@ -9,8 +9,8 @@ import time
 import httpx
 import pytest
 
-from edge.egress import acceptance, lost_state
 from edge.home import Home
+from edge.owner.egress import acceptance, lost_state
 from edge.serving import supervisor
 from edge.serving.controller import Controller
 from edge.serving.servers import read_server_file

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import tomli_w
 
-from edge.approvals import _rows
+from edge.owner.approvals import selected_rows
 from fl import predict
 from fl.analyses.cox import Cox
 from fl.analyses.survival.intervals import IntervalLikelihood, Intervals
@@ -145,6 +145,6 @@ def test_a_secure_run_on_files_agrees_with_r_and_exports_only_the_covariates(tmp
 def test_the_owner_sees_the_smallest_combination_of_strata(tmp_path):
     write_csv(tmp_path / "all.csv", site=1)
     task = {"name": "cox", "time": "time", "event": "died", "columns": ["age"], "strata": ["sex", "stage"]}
-    found = _rows.read(task | {"categories": CATEGORIES}, Site("a", tmp_path))
+    found = selected_rows.read(task | {"categories": CATEGORIES}, Site("a", tmp_path))
     sizes = np.unique((DATA["sex"] + 2 * DATA["stage"])[DATA["site"] == 1], return_counts=True)[1]
     assert found.levels["task.strata"]["smallest stratum"].sum() == sizes.min()

@@ -16,7 +16,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from edge.approvals import _rows
+from edge.owner.approvals import selected_rows
 from fl import predict
 from fl.analyses.export import export_analysis
 from fl.data import data_warnings, logarithms, row_rule
@@ -77,9 +77,9 @@ def compare(folder, seed):
     used = table.iloc[expected["rows"].astype(int)]
     for number, site in enumerate(sites):
         own = used[used.site == number]
-        review = _rows.read(settings, site)
+        review = selected_rows.read(settings, site)
         assert len(rows[number]) == len(own)
-        assert (review.rows_N[review.sets[_rows.USED]] // 2 - 1).tolist() == (own.index // SITES).tolist()
+        assert (review.rows_N[review.sets[selected_rows.USED]] // 2 - 1).tolist() == (own.index // SITES).tolist()
     if len(used) < 20 or "fitted" not in expected:  # R also refuses a factor with one level
         return "same rows"
     try:

@@ -8,7 +8,7 @@ import dataclasses
 import numpy as np
 import pytest
 
-from edge.approvals import _rows
+from edge.owner.approvals import selected_rows
 from fl import predict
 from fl.analyses import FitOptions
 from fl.data.access import DataAccess
@@ -199,7 +199,7 @@ def test_the_centre_and_the_site_refuse_a_private_curve_with_a_formula():
 
 
 def test_the_review_counts_a_curves_derived_times(study, site):
-    reading = _rows.read(CURVE | {"formula": "Surv(days/2, status - 1) ~ I(visits %in% 0:1)"}, site)
+    reading = selected_rows.read(CURVE | {"formula": "Surv(days/2, status - 1) ~ I(visits %in% 0:1)"}, site)
     own = study.table.query("site == 'site-1'")
     assert reading.levels["task.until"]["followed longer"].sum() == (own.days > 1000).sum() > 0
     assert reading.apart["I(visits %in% 0:1)"]["level 1 of visits %in% 0:1"].sum() == (own.visits <= 1).sum()

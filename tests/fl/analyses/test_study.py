@@ -5,8 +5,8 @@ import signal
 import numpy as np
 import pytest
 
-from edge.admission import admit
-from edge.approvals import _people, decisions, store
+from edge.owner.admission import admit
+from edge.owner.approvals import decisions, people_counts, store
 from fl.analyses import FitOptions
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, NotNowError, RunError
@@ -169,7 +169,7 @@ def test_one_approval_covers_all_analyses_and_its_review_compares_them(tmp_path,
         admit(home, home.site(), policy, request)
     (entry,) = store.pending(home)
     assert {gap.split()[0] for gap in entry.gaps} >= {"glm", "cox", "task.filter"}
-    warnings = [it.describe() for it in _people.count(home, policy, entry).counts if it.warning]
+    warnings = [it.describe() for it in people_counts.count(home, policy, entry).counts if it.warning]
     assert any("analysis risk ->" in it and "than an earlier analysis: 1" in it for it in warnings)
     assert any("excluded for a missing value: 1," in it for it in warnings)
     decisions.approve(home, policy, entry, "2099-12-31", accept_risk=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edge.datasets import Dataset
+from edge.owner.datasets import Dataset
 from fl.data.grammar import parse
 from fl.errors import ConfigError
 

@@ -7,7 +7,7 @@ import logging
 import numpy as np
 import pytest
 
-from edge import datasets
+from edge.owner import datasets
 from fl import cli, disclosure
 from fl.data import data_warnings, tables
 from fl.data.access import DataAccess

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from edge.runner import clientapp
+from edge.runner.task import clientapp
 from fl import disclosure
 from fl.disclosure.bundle_source import MANIFEST
 from fl.errors import TaskError

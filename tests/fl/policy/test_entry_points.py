@@ -11,7 +11,7 @@ from edge import site
 from edge.enrolment import first_policy
 from edge.fleet import desired_state
 from edge.home import Home
-from edge.runner import secagg_files
+from edge.runner.executors import secagg_files
 from fl import cli
 from fl.errors import ConfigError, InputError
 from fl.flower.privacy import RECORD, TERMS, privacy_mod

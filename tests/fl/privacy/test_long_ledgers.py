@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from edge.runner import secagg_files
+from edge.runner.executors import secagg_files
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
 from fl.privacy import checkpoints, ledger

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from edge.runner._app_directory import enter_project
+from edge.runner.task.app_directory import enter_project
 from fl.errors import ConfigError, TaskError
 from fl.flower import signing
 from fl.flower.wire import bundles

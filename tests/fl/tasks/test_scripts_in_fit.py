@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import fl
-from edge.egress.export import TABLE_COLUMNS, table_row
+from edge.owner.egress.export import TABLE_COLUMNS, table_row
 from fl.data import data_warnings
 from fl.errors import RunError
 from fl.policy.owner_policy import OPEN

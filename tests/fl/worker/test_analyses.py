@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from edge.runner import secagg_files
+from edge.runner.executors import secagg_files
 from fl.analyses import Analysis, Estimates, FitOptions, Reals, Scope, Step
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.analyses.query import AnalysisQuery

@@ -15,7 +15,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from edge.runner.task_state import TaskState
+from edge.runner.task.task_state import TaskState
 from fl import disclosure
 from fl.causes import Cause
 from fl.config import to_dict

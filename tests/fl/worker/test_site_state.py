@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from edge.runner.task_state import TaskState
+from edge.runner.task.task_state import TaskState
 from fl.aggregation import private
 from fl.config import to_dict
 from fl.errors import ConfigError, StorageError, TaskError

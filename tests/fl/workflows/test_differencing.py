@@ -8,9 +8,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from edge import admission
-from edge.approvals import _people, decisions, store
-from edge.runner import _cohort_holds
+from edge.owner import admission
+from edge.owner.approvals import decisions, people_counts, store
+from edge.runner.holds import cohort_holds
 from fl import disclosure
 from fl.aggregation.site_state import state_ref_for
 from fl.aggregation.waiting import suspension
@@ -113,13 +113,13 @@ class Federation:
         policy = Policy.from_file(home.policy)
         received = a_request(request, self.config.task, tables=self.config.to_dict(), run=self.journal.name)
         admitted = admission.admit(home, home.site(), policy, received)
-        _cohort_holds.check_waiting(home, policy, received, admitted)
+        cohort_holds.check_waiting(home, policy, received, admitted)
         worker = dataclasses.replace(worker, site=dataclasses.replace(worker.site, access=admitted.access))
         if state := state_ref_for(self.config, self.state, site, request):
             worker = dataclasses.replace(worker, store=DirectoryStore(home.path / "state", durable=False))
         reply = worker.answer(request, arrays, payload, state)
         if reply.release.exposure:
-            _cohort_holds.hold(home, received, admitted, reply.release.exposure)
+            cohort_holds.hold(home, received, admitted, reply.release.exposure)
         return reply
 
     def _decide(self):
@@ -128,7 +128,7 @@ class Federation:
         for site, home in self.homes.items():
             for entry in store.pending(home):
                 policy = Policy.from_file(home.policy)
-                self.warnings[site] = [risk.sentence for risk in _people.count(home, policy, entry).risks]
+                self.warnings[site] = [risk.sentence for risk in people_counts.count(home, policy, entry).risks]
                 if self.verdict:
                     if self.verdict == "approve":
                         decisions.approve(home, policy, entry, "2999-01-01", accept_risk=True)

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from edge.approvals.scope import task_settings
+from edge.owner.approvals.scope import task_settings
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError, RunError
 from fl.flower import records

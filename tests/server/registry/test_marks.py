@@ -6,10 +6,10 @@ import shutil
 
 import pytest
 
-from edge.egress import ledger_guard
 from edge.enrolment import identity
 from edge.home import Home
 from edge.link import process
+from edge.owner.egress import ledger_guard
 from fl.errors import StorageError
 from fl.link import marks
 from fl.system.network import ports

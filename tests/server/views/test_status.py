@@ -7,7 +7,7 @@ import time
 import pytest
 from sqlalchemy import update
 
-from edge.egress._pause import REASON as PAUSED
+from edge.owner.egress.site_pause import REASON as PAUSED
 from fl.causes import Cause
 from fl.journal import events
 from fl.journal.event_log import Journal, read

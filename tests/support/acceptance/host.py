@@ -7,9 +7,9 @@ import shlex
 import subprocess
 from pathlib import Path
 
-from edge.fleet import _ssh_settings, inventory
-from edge.fleet._init import host_list, openssh
+from edge.fleet import inventory, ssh_settings
 from edge.fleet.config.site_config import Site
+from edge.fleet.init import host_list, openssh
 from tests.support.acceptance.report import StepError
 
 FACTS = """
@@ -44,7 +44,7 @@ class Host:
         known_hosts.write_text(f"{contact.host_key.line}\n")
         site = Site(id="tested", host=contact.host, ssh=dataclasses.replace(contact.ssh, known_hosts=known_hosts))
         config = directory / "test-ssh-config"
-        config.write_text(f"{_ssh_settings.block(site)}\n\n{inventory.COMMON}")
+        config.write_text(f"{ssh_settings.block(site)}\n\n{inventory.COMMON}")
         self._ssh = ["ssh", "-T", "-F", str(config), "-o", "LogLevel=ERROR"]
         self._sudo = [] if contact.ssh.user == "root" else ["sudo", "-nH"]
         self._shell = shell

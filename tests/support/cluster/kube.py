@@ -10,7 +10,7 @@ import yaml
 from kubernetes import client, config, dynamic
 from kubernetes.client.exceptions import ApiException
 
-from edge.runner.pods.cluster import Cluster
+from edge.runner.executors.pods.cluster import Cluster
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]

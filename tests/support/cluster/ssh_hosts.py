@@ -7,7 +7,7 @@ import subprocess
 
 import yaml
 
-from edge.fleet import _smoke_data, bundle
+from edge.fleet import bundle, smoke_data
 from helm.tools import program
 from tests.support.cluster import k3s_addons
 from tests.support.cluster.built import TESTED
@@ -37,7 +37,7 @@ def cluster_hosts(folder, count, *reachable, state=STATE):
         served = stack.enter_context(_node_srv(state))
         net.add(count)
         # Only the first host, the canary, shares this one: the others would race to remove the same file.
-        _bind(state / f"private{_smoke_data.DIRECTORY}", net.hosts[0].file(_smoke_data.DIRECTORY))
+        _bind(state / f"private{smoke_data.DIRECTORY}", net.hosts[0].file(smoke_data.DIRECTORY))
         for host in net.hosts:
             _bind(served, host.file("/srv"))
             for name, path in (("kubectl", program("kubectl")), ("ctr", shutil.which("ctr"))):

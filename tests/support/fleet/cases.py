@@ -19,22 +19,22 @@ from pyinfra.api.state import State
 from pyinfra.context import ctx_host, ctx_state
 
 from edge.fleet.facts import (
-    _pins,
-    _system_images,
     certificates,
     cluster,
     gpu,
     host_setup,
     network,
+    pins,
     release,
     runtime,
     system,
+    system_images,
 )
 from edge.fleet.facts.survey import name_of
 from edge.fleet.operations.command import FACT_CACHE
 
 CASES = Path(__file__).parents[2] / "edge" / "fleet" / "cases"
-MODULES = (_pins, _system_images, certificates, cluster, gpu, host_setup, network, release, runtime, system)
+MODULES = (pins, system_images, certificates, cluster, gpu, host_setup, network, release, runtime, system)
 
 
 def each(kind):

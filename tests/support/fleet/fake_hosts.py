@@ -2,7 +2,7 @@
 
 import dataclasses
 
-from edge.fleet import _conformance
+from edge.fleet import conformance
 from edge.fleet.connections import Answer
 
 
@@ -78,7 +78,7 @@ class FakeHosts:
     def conformance(self, name):
         outputs = self.nature(name).get("outputs")
         output = outputs.pop(0) if outputs else '{"ok": true, "checks": [{"name": "task", "status": "ok"}]}'
-        return dataclasses.asdict(_conformance.read_verdict([output], []))
+        return dataclasses.asdict(conformance.read_verdict([output], []))
 
     def enrolled(self, name):
         return {"changed": []}

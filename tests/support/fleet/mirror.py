@@ -1,6 +1,6 @@
 """A local mirror with the publishers' layout and checksum formats. Its programs are the doubles.
 
-The addresses are written out here, so that they do not follow a change in ``edge.fleet._downloads``. Like the real
+The addresses are written out here, so that they do not follow a change in ``edge.fleet.downloads``. Like the real
 servers, it redirects release assets and layers to another origin, and requires registry tokens and the store's headers.
 
 Example:

@@ -17,9 +17,9 @@ from flwr.supercore.interceptors.http.runtime_version import RuntimeVersionHttpI
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
-from edge import closed_policy
 from edge.home import Home
 from edge.link import process
+from edge.owner import closed_policy
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.certificates import private_pem
 from fl.link.chunks import PieceInterceptor

@@ -9,7 +9,7 @@ import zipfile
 from fnmatch import fnmatch
 from pathlib import Path
 
-from edge.fleet._images.recipe import BUILD_FILES, PACKAGES
+from edge.fleet.images.recipe import BUILD_FILES, PACKAGES
 from fl import __version__
 from fl.config import charts
 from helm import tools

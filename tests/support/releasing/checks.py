@@ -5,7 +5,7 @@ import re
 import subprocess
 import tomllib
 
-from edge.fleet import _versions
+from edge.fleet import cluster_versions
 
 CHART_VERSIONS = (r"^version: (\S+)", r"^appVersion: (\S+)")
 VERSION_PATTERNS = {
@@ -47,14 +47,14 @@ def read_version(root):
 
 def check_pins(today):
     """The Kubernetes versions of new fleets must be recent, and stay supported for a while."""
-    fix = "update edge/fleet/_versions.py from the publishers' release notes"
-    for version in _versions.NEW_FLEET.values():
-        end = _versions.END_OF_LIFE.get(_versions.minor(version))
+    fix = "update edge/fleet/cluster_versions.py from the publishers' release notes"
+    for version in cluster_versions.NEW_FLEET.values():
+        end = cluster_versions.END_OF_LIFE.get(cluster_versions.minor(version))
         if end is None or (end - today).days < MIN_SUPPORT_DAYS:
             raise ReleaseError(f"the end of life of {version} is {end or 'unknown'}; {fix}")
-    age_days = (today - _versions.K3S_RELEASED).days
+    age_days = (today - cluster_versions.K3S_RELEASED).days
     if age_days > MAX_PIN_AGE_DAYS:
-        raise ReleaseError(f"K3s {_versions.NEW_FLEET['k3s']} is {age_days} days old; {fix}")
+        raise ReleaseError(f"K3s {cluster_versions.NEW_FLEET['k3s']} is {age_days} days old; {fix}")
 
 
 def check_tree(root):

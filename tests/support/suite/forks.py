@@ -46,7 +46,9 @@ _COMMANDS = (
     "edge.enrolment.identity fl.flower.wire.control alembic httpcore"
 )
 _ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*.*"
-_RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
+_RUNNER = (
+    "edge.runner.executors.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
+)
 _UVICORN = "uvloop uvicorn.protocols.http.auto uvicorn.protocols.websockets.auto anyio._backends._asyncio httpcore"
 _SUPERLINK = "flwr.supercore.routers.runtime flwr.superlink.routers.control flwr.superlink.routers.fleet.router"
 _GATEWAY = "server.commands.centre.* server.gateway.process server.gateway.* fl.flower.wire.control httpcore"
@@ -56,7 +58,7 @@ PROGRAMS = {
     r"fl (sim|demo|task|model|example) ": f"{_COMMANDS} {_ENGINE} {_TORCH} simulations.commands.* sklearn.datasets",
     r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.*.* sklearn.datasets",
     r"edge\.link": f"edge.link.process {_UVICORN}",
-    r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
+    r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.executors.pods.agent {_TORCH}",
     r"edge\.runner": _RUNNER,
     r"server\.control_plane": _CONTROL_PLANE,
     r"server\.flower\.task_leases": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from edge.fleet._images import recipe
+from edge.fleet.images import recipe
 from fl import cli
 from fl.system.installation import resources
 

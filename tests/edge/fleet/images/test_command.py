@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from edge.fleet import _images, bundle
-from edge.fleet._images import chart_values, engines, environments, recipe
+from edge.fleet import bundle, images
+from edge.fleet.images import chart_values, engines, environments, recipe
 from edge.fleet.manifest import BLOBS
 from fl import __version__
 from tests.support.fleet import made
@@ -49,7 +49,7 @@ def values(name):
 def test_a_bundle_accepts_the_archive_from_each_of_dockers_stores(store, checkout, tmp_path, monkeypatch):
     monkeypatch.setenv("DOCKER_STORE", store)
     (checkout / "fl/site.key").write_text("private")
-    reference, archive = _images.build("site", architecture=NATIVE)
+    reference, archive = images.build("site", architecture=NATIVE)
     source = made.bundle_source(tmp_path / "source", images=[{"reference": reference, "archive": str(archive)}])
     (image,) = bundle.build(source, tmp_path / "bundle").images
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from edge.fleet import _images, bundle
-from edge.fleet._images import environments, recipe
+from edge.fleet import bundle, images
+from edge.fleet.images import environments, recipe
 from edge.fleet.manifest import BLOBS
 from fl.system.network.ports import free_port
 from tests.support.cluster import registry
@@ -94,7 +94,7 @@ def test_an_environment_is_copied_to_its_own_path_and_must_run_there(images, ref
 def test_two_commands_at_once_build_and_export_only_once(checkout):
     (checkout / "images/step.sh").write_text("true")
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        first, second = pool.map(lambda _: _images.build("site", architecture=recipe.native_architecture()), range(2))
+        first, second = pool.map(lambda _: images.build("site", architecture=recipe.native_architecture()), range(2))
     assert first == second
     assert not Path("cache/images/built/site.log").exists()  # the later one ran no step
 

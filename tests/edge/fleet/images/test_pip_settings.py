@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.fleet._images import pip_settings
+from edge.fleet.images import pip_settings
 from fl.errors import ConfigError
 
 

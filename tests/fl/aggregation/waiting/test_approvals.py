@@ -2,9 +2,9 @@
 
 import pytest
 
-from edge.approvals import _gaps, store
-from edge.approvals.store import Decision
-from edge.datasets import Dataset
+from edge.owner.approvals import policy_gaps, store
+from edge.owner.approvals.store import Decision
+from edge.owner.datasets import Dataset
 from fl import disclosure
 from fl.aggregation.waiting import suspension
 from fl.causes import Cause
@@ -67,7 +67,7 @@ class Federation:
                 for entry in store.entries(self.homes[site]):
                     store_decision(self.homes[site], entry, decision)
         home, asked = self.homes[site], a_request(request, self.task, tables=self.config.to_dict())
-        unmasked = _gaps.of_masks(Policy.from_file(home.policy), asked, Dataset(name="heart", path=home.path))
+        unmasked = policy_gaps.of_masks(Policy.from_file(home.policy), asked, Dataset(name="heart", path=home.path))
         try:
             return ask(home, asked, (GAP, *unmasked), now_s=self.now_s)
         except RefusedError as err:

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from edge.runner.warm.threads import thread_count
+from edge.runner.executors.warm.threads import thread_count
 from edge.status import probe
 from fl.system.machine import cgroup, portable
 

@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 import fl
-from edge.fleet._downloads import client as downloads
+from edge.fleet.downloads import client as downloads
 from edge.fleet.rollout import audit_reporter
 from fl.cli import run
 from fl.commands.wheels import download as wheels

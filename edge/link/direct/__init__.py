@@ -1,1 +1,0 @@
-"""Receives the site's messages from the gateway, and sends its replies."""

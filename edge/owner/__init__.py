@@ -1,0 +1,1 @@
+"""The owner's control of a site: which data exists, what may run on it, and the record of what has left."""
