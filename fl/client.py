@@ -18,11 +18,11 @@ __all__ = ["Client", "DeployedRun", "Federation", "Log", "Me", "NewToken", "Veri
 
 if TYPE_CHECKING:
     from server.client import Client, Log, Me, NewToken, Verified
-    from server.commands.run._federation import DeployedRun, Federation, connect
+    from server.commands.run.federation import DeployedRun, Federation, connect
 else:
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module 'fl.client' has no attribute {name!r}")
-        module = "commands.run._federation" if name in ("DeployedRun", "Federation", "connect") else "client"
+        module = "commands.run.federation" if name in ("DeployedRun", "Federation", "connect") else "client"
         return getattr(package_loader.import_server(f"server.{module}"), name)

@@ -153,7 +153,7 @@ class Home:
 
     @property
     def _standby(self) -> Path:
-        """A file that exists while SuperLink is stopped for lack of runs; see ``server.processes._standby``."""
+        """A file that exists while SuperLink is stopped for lack of runs; see ``server.processes.standby``."""
         return self.superlink / "standby"
 
     def _interval_s(self, active_s: float) -> float:

@@ -51,7 +51,7 @@ EXEMPT = {
     "server/gates/verdicts.py": 1,
     "simulations/privacy/private_cohort.py": 2,
     # A value by which stored rows are selected; test_causes.py fixes it
-    "server/actions/_revocations.py": 1,
+    "server/actions/revocations.py": 1,
     "server/actions/recovery.py": 2,
 }
 """The number of such lines in each file that may have any."""

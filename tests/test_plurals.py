@@ -70,7 +70,7 @@ ALLOWED = {
     "server/commands/run/first_round.py: needed sites",
     "server/commands/sites.py: site requests",
     "server/flower/fab.py: len(members) files",
-    "server/gateway/direct/router.py: message.deliveries times",
+    "server/gateway/routing/router.py: message.deliveries times",
     "server/local/shards.py: len(directories) sites",
     "server/scheduler/loop.py: crashes times",
     "server/views/site/condition.py: crash.count times",

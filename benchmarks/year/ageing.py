@@ -34,7 +34,7 @@ from server.home import Home
 from server.store import audit, availability_history, buckets
 from server.store.buckets import DAY_S
 from server.store.tables import AvailabilityBucket, Round, RoundBucket, Site
-from server.store.tables._usage import UsageSum
+from server.store.tables.usage import UsageSum
 from server.views.site.history_recorder import Recorder
 
 Fields = dict[str, Any]

@@ -57,7 +57,7 @@ SOURCES: Mapping[str, str] = {
     "server user": "server.commands.access.user:app",
     "server dashboard": "server.commands.access.dashboard:dashboard",
     "server audit": "server.commands.access.audit:app",
-    "server roster": "server.commands.centre._roster:app",
+    "server roster": "server.commands.centre.roster_drafts:app",
     "server roster init": "server.commands.centre.roster_files:init",
     "server roster add": "server.commands.centre.roster_files:add",
     "server roster remove": "server.commands.centre.roster_files:remove",

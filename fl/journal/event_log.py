@@ -60,7 +60,7 @@ from fl.system.handles import Closing, open_descriptor, write_all
 
 EVENTS = "events.jsonl"
 _SUBMITTING = "submitting"
-"""The mark that a centre writes before it creates a journal; see ``server._submitting``."""
+"""The mark that a centre writes before it creates a journal; see ``server.submitting``."""
 APP_TABLE = APP.table
 """The table of ``config.json`` that only a Flower app's journal has."""
 _TEXT_FIELDS = ("reason", "source")

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from server.actions._uploaded_files import FileActions
 from server.actions.context import ActionContext
 from server.actions.models import ModelActions
 from server.actions.pipelines import PipelineActions
@@ -21,6 +20,7 @@ from server.actions.run_tags import RunTagActions
 from server.actions.runs import RunActions
 from server.actions.server import ServerActions
 from server.actions.sites import SiteActions
+from server.actions.uploaded_files import FileActions
 from server.actions.users import UserActions
 from server.events.hub import EventHub
 from server.registry.registrar import Registrar

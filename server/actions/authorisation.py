@@ -41,8 +41,8 @@ from server.actions.users import person
 from server.home import Home
 from server.settings.projects import ProjectConfig, grants_of
 from server.settings.server import ServerConfig
-from server.store._uploaded_files import project_of
 from server.store.tables import Model, Run, User
+from server.store.uploaded_files import project_of
 from server.views.page import Visible
 
 log = logging.getLogger(__name__)
@@ -191,7 +191,7 @@ class RunAuthoriser:
         return True
 
     def _check(self, setting: PathSetting) -> str:
-        if setting.key == "task.base" and sent_base.is_reference(setting.value):  # see ``_base_check``
+        if setting.key == "task.base" and sent_base.is_reference(setting.value):  # see ``base_check``
             return setting.value
         path = resolve(self._home, setting.value)
         if path is None:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from fl.errors import InputError
 from fl.web import sealing
-from server.settings._submission import check_idempotency_key
+from server.settings.submission import check_idempotency_key
 from server.store import Store
 from server.store.tables import KeptAnswer, Run
 

@@ -14,7 +14,7 @@ from fl.errors import AliasMovedError, ConfigError
 from fl.system.files import storage_error
 from server.actions.context import ActionContext
 from server.actions.releases import withdraw_model
-from server.store import _erased, audit
+from server.store import audit, erased_mark
 from server.store.audit import Actor
 from server.store.tables import Alias, Model, Run
 from server.views.model.models import AliasRow, ModelRow, find_alias, is_global, model_file
@@ -55,7 +55,7 @@ class ModelActions:
         row = session.get(Model, model)
         if row is None:
             raise ConfigError(f"no model {model}", hint="fl model list")
-        _erased.check(session, model)
+        erased_mark.check(session, model)
         run = session.get_one(Run, row.run)
         current = find_alias(session, name, project=run.project)
         if expected is not None:
@@ -82,7 +82,7 @@ class ModelActions:
                 raise ConfigError(f"no alias {name[:63]}", hint="fl model list")
             if current.before is None:
                 raise ConfigError(f"{name} has no version before model {current.model}", hint="fl model promote")
-            _erased.check(session, current.before)
+            erased_mark.check(session, current.before)
             project = session.get_one(Run, session.get_one(Model, current.before).run).project
             if project != current.project and find_alias(session, name, project=project):
                 raise ConfigError(

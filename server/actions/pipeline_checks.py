@@ -23,10 +23,10 @@ from fl.runfile import RunConfig
 from fl.tasks.registry import comparison
 from fl.tasks.registry.naming import not_deployable
 from fl.tasks.user_code.outline import of_source
-from server.actions import _uploaded_files
+from server.actions import uploaded_files
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions
-from server.gates import _preflight, plan
+from server.gates import plan, preflight
 from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, to_json
@@ -68,7 +68,7 @@ def check(
         _check_supported(config, run, gate)
         runs = RunActions(context)
         tables = dict(config.run or {})
-        is_pending = dry_run and _uploaded_files.is_pending(context.home, project, run.run.initial_model)
+        is_pending = dry_run and uploaded_files.is_pending(context.home, project, run.run.initial_model)
         if is_pending:
             tables["run"] = {key: value for key, value in tables["run"].items() if key != "initial_model"}
         with located("run"):
@@ -220,7 +220,7 @@ def _site_warnings(
         provenance = json.loads(session.get_one(Model, earlier.row.number).provenance or "{}") if earlier else {}
     if isinstance(gate.min_sites, int) and gate.min_sites > sites:
         yield f"gate: min_sites is {gate.min_sites}, but the pipeline selects {sites}, so no model would pass now"
-    for warning in _preflight.warnings(gate, run, sites=sites, examples=provenance.get("examples"), compares=True):
+    for warning in preflight.warnings(gate, run, sites=sites, examples=provenance.get("examples"), compares=True):
         yield f"gate: {warning}"
 
 

@@ -23,8 +23,8 @@ from server.actions import pipeline_checks
 from server.actions.context import ActionContext
 from server.actions.projects import check_not_archived
 from server.actions.users import check_project, person
-from server.settings._submission import check_idempotency_key
 from server.settings.pipeline import MAX_PIPELINES, MAX_SOURCE, PipelineConfig, combined, flattened
+from server.settings.submission import check_idempotency_key
 from server.store import audit
 from server.store import pipelines as stored
 from server.store.audit import Actor

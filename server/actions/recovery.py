@@ -35,7 +35,6 @@ from server.retention import repetition
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import ACTIVE, DELETED, FINISHED
 from server.store import Store, audit, backup_log
-from server.store._totals import count_run_failure
 from server.store.audit import Actor
 from server.store.rows import find, record_site_event
 from server.store.tables import (
@@ -51,6 +50,7 @@ from server.store.tables import (
     User,
     WebSession,
 )
+from server.store.totals import count_run_failure
 
 if TYPE_CHECKING:
     from server.actions import Actions

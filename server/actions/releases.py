@@ -16,9 +16,9 @@ from fl.config import check_range, names
 from fl.errors import BusyError, ConfigError, InputError
 from fl.serving import signing
 from fl.serving.release import HEX_256, MAX_MODEL_BYTES, SignedRelease
-from server.actions._artifact_parts import verified
+from server.actions.artifact_parts import verified
 from server.actions.context import ActionContext
-from server.store import _erased, audit, releases
+from server.store import audit, erased_mark, releases
 from server.store.audit import Actor
 from server.store.tables import Rollout, Site
 from server.views.model.models import find_alias
@@ -88,7 +88,7 @@ class ReleaseActions:
             if same := next((old for old in history if old.signature == signed.signature), None):
                 return release_row(same)
             _check_model(session, project, alias, model)
-            _erased.check(session, model)
+            erased_mark.check(session, model)
             if history and history[0].state in releases.CANARY_PHASE:
                 raise still_in_canary_phase(alias, history[0].number)
             if release.number != (expected := releases.next_number(session, project, alias)):

@@ -11,13 +11,13 @@ from fl.errors import StorageError
 from server.actions.authorisation import server_config
 from server.actions.context import ActionContext
 from server.backup import scheduled
-from server.retention import _erasure, policy
+from server.retention import model_erasure, policy
 from server.retention.deletion import Deleter
 from server.retention.purge import purge
 from server.scheduler.states import DELETED
 from server.settings.retention import RetentionConfig
 from server.store.audit import Actor
-from server.views.model._erasure import Erasure
+from server.views.model.erasure import Erasure
 from server.views.page import Visible
 from server.views.retention import Deletion, RetentionPreview
 
@@ -60,10 +60,10 @@ class RetentionActions:
         deleter = self._deleter(None)
         backups = tuple(map(str, scheduled.own_directories(context.store, context.home)))
         if dry_run:
-            planned = _erasure.plan(context.store, context.home, deleter, number)
+            planned = model_erasure.plan(context.store, context.home, deleter, number)
             is_pending = planned.was_erased and scheduled.has_erased_models(context.home, context.store)
             return dataclasses.replace(planned, backups=backups, is_pending=is_pending)
-        erasure = _erasure.erase(context.store, context.home, deleter, number, actor, reason, context.now())
+        erasure = model_erasure.erase(context.store, context.home, deleter, number, actor, reason, context.now())
         context.publish("run", erasure.run, erasure.project, state=DELETED)
         context.publish("model", str(number), erasure.project)
         until_s = time.monotonic() + PURGE_FOR_S

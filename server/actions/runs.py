@@ -38,9 +38,8 @@ from fl.tasks.builtin import row_filter
 from fl.tasks.registry.naming import not_deployable
 from fl.tasks.user_code.outline import of_source
 from fl.tasks.weights.frozen import check_complete
-from server import _submitting, journals
-from server.actions import _uploaded_files, final_steps
-from server.actions._base_check import check_base
+from server import journals, submitting
+from server.actions import final_steps, uploaded_files
 from server.actions.authorisation import (
     MissingPermissionError,
     Permissions,
@@ -50,6 +49,7 @@ from server.actions.authorisation import (
     run_of_model,
     server_config,
 )
+from server.actions.base_check import check_base
 from server.actions.context import ActionContext
 from server.actions.idempotency import Idempotency
 from server.actions.projects import check_not_archived
@@ -58,10 +58,10 @@ from server.actions.run_tags import check_note, stored_tags
 from server.actions.seeds import with_drawn_seed
 from server.actions.users import check_project
 from server.flower import fab
-from server.retention import kept_files, references
+from server.retention import references, retained_files
 from server.scheduler import uploaded_tasks
 from server.scheduler.states import DELETED, State, Trigger, next_state
-from server.settings._submission import Submission
+from server.settings.submission import Submission
 from server.store import audit, site_revisions
 from server.store.audit import Actor
 from server.store.tables import Run, Site
@@ -146,7 +146,7 @@ class RunActions:
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)
             plugins.write_files({**files, **strategy_files}, journal / plugins.MODULES_DIRECTORY)
             facts: dict[str, Any] = {"sites": dict(labels)}
-            facts |= _uploaded_files.audit_facts(self._context.home, config.run.initial_model)
+            facts |= uploaded_files.audit_facts(self._context.home, config.run.initial_model)
             if upload:
                 uploads.save(upload, journal)
                 facts["upload"] = {"sha256": uploads.digest(upload), "files": len(upload)}
@@ -179,7 +179,7 @@ class RunActions:
         config = journals.validate_config(config, beside or self._context.home.path.resolve())
         if config.kind.has_rounds and ":" not in config.task["name"]:
             row_filter.refuse_network(config.task.get("filter"))
-        _uploaded_files.check_model(self._context.home, config.run.initial_model)
+        uploaded_files.check_model(self._context.home, config.run.initial_model)
         self._check_app_models(config)
         _check_models_are_complete(config)
         return config
@@ -432,7 +432,7 @@ class RunActions:
             session.add(row)
             audit.append(session, actor, "run.start", row.name, after=details)
             references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
-            _submitting.unmark_after_commit(session, self._context.home.runs / row.name)
+            submitting.unmark_after_commit(session, self._context.home.runs / row.name)
         self._context.publish("run", row.name, row.project, state="queued")
 
     @contextlib.contextmanager
@@ -443,11 +443,11 @@ class RunActions:
         directory = journals.create_directory(runs, title)
         try:
             with writing(directory):
-                _submitting.mark(directory)
+                submitting.mark(directory)
                 yield directory
         except BaseException as err:
             if not (isinstance(err, StorageError) and self._may_be_stored(directory.name)):
-                _submitting.remove_directory(directory)
+                submitting.remove_directory(directory)
             raise
 
     def _may_be_stored(self, name: str) -> bool:
@@ -500,8 +500,8 @@ class RunActions:
             return None, {}
         home = self._context.home
         journal = (home.runs / run.name).resolve()
-        if run.state == DELETED or not kept_files.code_files(journal):  # a backup may have left the journal out
-            journal = kept_files.kept_code(home, run.name).resolve()
+        if run.state == DELETED or not retained_files.code_files(journal):  # a backup may have left the journal out
+            journal = retained_files.kept_code(home, run.name).resolve()
         if ":" in task and (upload := uploads.load(journal)):
             uploads.check(task, upload)
             return None, upload

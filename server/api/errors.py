@@ -21,7 +21,7 @@ from fl.errors import (
 )
 from fl.protocol import handshake
 from server.actions.authorisation import MissingPermissionError
-from server.store._outages import is_outage
+from server.store.outages import is_outage
 from server.views.page import NotFoundError
 
 log = logging.getLogger(__name__)

@@ -31,7 +31,7 @@ from server.scheduler.states import FINISHED
 from server.views.page import NotFoundError, find_run
 from server.views.run import flower_cli as views
 from server.views.run import run_condition
-from server.views.run._files import directory_of
+from server.views.run.app_files import directory_of
 from server.views.run.run_log import readable
 
 LOGIN_PAGE = "/flwr/login"

@@ -2,7 +2,7 @@
 
 Label cardinality is bounded: sites are counted by condition, only sites with a problem are named (``MAX_NAMED``), and
 only runs that are unfinished, have just ended or have a problem have their own series. Counters are stored totals
-(``server.store._totals``), so a scrape reads no rounds or replies of earlier runs.
+(``server.store.totals``), so a scrape reads no rounds or replies of earlier runs.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from sqlalchemy.orm import Session
 from fl import __version__
 from fl.protocol.activity import State
 from fl.system.files import read_secret
-from server.api import _counters, _hang_metrics, pipeline_metrics, release_metrics
+from server.api import counters, hang_metrics, pipeline_metrics, release_metrics
 from server.api.auth import address_of, bearer_of, current_user
 from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError
 from server.notifications.conditions import budgets
 from server.scheduler.states import FINISHED, TRANSITIONS
-from server.store import _totals, backup_log
+from server.store import backup_log, totals
 from server.store.tables import Certificate, MetricSummary, Round, Run, Site
-from server.views import _expiry, _requests
+from server.views import expiring, open_requests
 from server.views.disk import DiskSpace, disk_space
 from server.views.health import current_runs
 from server.views.run.queue import CAUSES, cause_of, queue
@@ -53,8 +53,8 @@ MAX_METRICS = 20
 """Maximum number of model metrics per run."""
 DISK_LEVELS = {"good": 0, "warn": 1, "bad": 2}
 SOON_S = 2 * 86_400.0
-BUCKETS_S = _totals.BUCKETS_S
-STEPS = _totals.STEPS
+BUCKETS_S = totals.BUCKETS_S
+STEPS = totals.STEPS
 _FINAL_VALUES_S = 3600.0
 """How long a run keeps its series after it has ended or paused, so that Prometheus scrapes the final values."""
 
@@ -113,13 +113,13 @@ class _Collector:
             yield from _sites(session, now_s)
             yield from _runs(session, now_s)
             yield from _disks(disk_space(session, self._context.home))
-            yield _expiring(_expiry.current(session, now_s, self._context.home), now_s)
-            yield from _hang_metrics.collect(session, now_s, self._context.home, most=MAX_NAMED)
+            yield _expiring(expiring.current(session, now_s, self._context.home), now_s)
+            yield from hang_metrics.collect(session, now_s, self._context.home, most=MAX_NAMED)
             yield from release_metrics.collect(session, now_s)
             yield from pipeline_metrics.collect(session, now_s)
             ending = sum(1 for _ in budgets(session, now_s))
             yield _gauge("budgets_ending_sites", "Sites with too little daily budget left for a round.", ending)
-            yield from _counters.collect(session)
+            yield from counters.collect(session)
         yield from self._certificates(now_s)
         yield _gauge("live_viewers", "Open event streams.", self._context.live.watching)
         took = time.perf_counter() - started
@@ -165,7 +165,7 @@ def _sites(session: Session, now_s: float) -> Iterator[Family]:
         yield _gauge("certificate_soonest_left_seconds", "Time until a site certificate next expires.", first_s - now_s)
 
 
-def _expiring(expiries: Iterable[_expiry.Expiry], now_s: float) -> Family:
+def _expiring(expiries: Iterable[expiring.Expiry], now_s: float) -> Family:
     help_text = "Time left for each credential or backup that a person must renew now."
     left_s = {expiry.subject: expiry.ends_s - now_s for expiry in expiries}
     return _gauges("expiring_left_seconds", help_text, "subject", left_s)
@@ -285,7 +285,7 @@ def _alert_values(
     newest = last_rounds[0]
     yield "attempts", newest.attempts
     since_s = max(newest.opened_s, newest.closed_s or 0, newest.committed_s or 0, run.changed_s)
-    requests = _requests.of_run(session, now_s, run).values()
+    requests = open_requests.of_run(session, now_s, run).values()
     since_s = max([since_s, *(request.started_s or 0.0 for request in requests)])
     is_queued = any(request.state is State.QUEUED for request in requests)
     is_by_design = is_queued or row.condition == "waiting_for_hours"

@@ -25,7 +25,7 @@ from fl.system.files import write_atomic
 from server.backup import archive
 from server.backup.writing import copy_store
 from server.home import Home
-from server.store import Store, _erased
+from server.store import Store, erased_mark
 from server.store.backends import SqliteFile
 from server.store.tables import Run
 
@@ -101,9 +101,9 @@ class Contents:
 def in_store(session: Session) -> list[KnownErasure]:
     """Return a store's erasures."""
     erasures = []
-    for model in _erased.models(session):
+    for model in erased_mark.models(session):
         run = session.get_one(Run, model.run)
-        mark = _erased.read(model.provenance)
+        mark = erased_mark.read(model.provenance)
         assert mark is not None
         erasure = KnownErasure(
             run=run.name,
@@ -118,7 +118,7 @@ def in_store(session: Session) -> list[KnownErasure]:
             at_s=mark.at_s,
             by=mark.by,
             reason=mark.reason,
-            files=tuple(_erased.files(model)),
+            files=tuple(erased_mark.files(model)),
         )
         erasures.append(erasure)
     return erasures

@@ -1,7 +1,7 @@
 """Scheduled backups: the files named ``fedfleet-*.backup`` in the directories that the audit log names.
 
 The centre removes such a file only to keep a bound, or because it holds an erased model. It never removes the last
-complete one, and raises an alert instead, which is an audit record that ``server.views._expiry`` reports.
+complete one, and raises an alert instead, which is an audit record that ``server.views.expiring`` reports.
 
 Whether a backup holds an erased model is read from the backup's own store each time. No progress is stored, so a
 replacement that was killed at any point is completed by the next call.

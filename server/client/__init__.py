@@ -3,10 +3,10 @@
 from typing import TYPE_CHECKING
 
 from server import views
-from server.client._admin import Verified
-from server.client._connection import Me
-from server.client._runs import Log, RunState
+from server.client.admin import Verified
 from server.client.client import Client, server_url
+from server.client.connection import Me
+from server.client.runs import Log, RunState
 
 __all__ = ["Client", "Log", "Me", "NewToken", "RunState", "Verified", "server_url"]
 

@@ -28,16 +28,16 @@ from fl.errors import ConfigError, StorageError, UnreachableError
 from fl.system.files import read_secret
 from fl.system.network.loopback import is_loopback
 from server import views
-from server.client._admin import AdminMethods
-from server.client._connection import TIMEOUT_S, segment
-from server.client._files import FileMethods
-from server.client._models import ModelMethods, _artifact_path, _scope
-from server.client._parameters import EventQuery, SiteQuery
-from server.client._runs import RunMethods
-from server.client._upload import Upload
+from server.client.admin import AdminMethods
+from server.client.connection import TIMEOUT_S, segment
 from server.client.events import Event, parse_events
+from server.client.files import FileMethods
 from server.client.forecasts import ForecastMethods
+from server.client.models import ModelMethods, _artifact_path, _scope
+from server.client.parameters import EventQuery, SiteQuery
 from server.client.pipelines import PipelineMethods
+from server.client.runs import RunMethods
+from server.client.upload import Upload
 
 CONTROL = "control.json"
 """Written (0600) to the state directory while the control plane runs: ``url``, ``ca`` and the local ``token``."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Unpack
 
-from server.client._connection import Connection
-from server.client._parameters import ForecastFields
+from server.client.connection import Connection
+from server.client.parameters import ForecastFields
 
 if TYPE_CHECKING:
     from server.views.forecast.result import Backtest, Forecast

@@ -7,9 +7,9 @@ from typing import Any
 
 from fl.config import names
 from server import views
-from server.client._connection import Connection, T
-from server.client._submission import size_query
-from server.settings._submission import check_idempotency_key
+from server.client.connection import Connection, T
+from server.client.submission import size_query
+from server.settings.submission import check_idempotency_key
 
 APPLY_TIMEOUT_S = 300.0
 """The centre validates the run file of each of up to 500 pipelines."""

@@ -158,7 +158,7 @@ def _open(
     if proxy is None:
         proxy = os.environ.get(_PROXY_VARIABLE)
     if remembered_login.is_selected(home, server):
-        from server.client._remembered import open_client
+        from server.client.remembered import open_client
 
         if token_file or ca or _path(TOKEN_VARIABLE):  # ignoring a token would act as another user
             raise ConfigError(

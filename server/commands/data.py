@@ -9,8 +9,8 @@ import typer
 
 from fl.commands.options import AsJson, Overrides
 from fl.system.machine import memory
-from server.commands._options import Centre, ConnectedGroup
 from server.commands.connect import Dataset, Project, Purpose, Sites
+from server.commands.options import Centre, ConnectedGroup
 
 app = ConnectedGroup(help="Validate site data and compute federated statistics.", no_args_is_help=True)
 

@@ -14,7 +14,7 @@ from fl.flower.wire.versions import require_supported_flower
 from fl.system.machine import memory, portable
 from fl.system.processes import fork_server
 from fl.system.text import counted
-from server.commands._options import NumSites
+from server.commands.options import NumSites
 from server.processes.discovery import choose_home
 
 ROUNDS = 4

@@ -26,7 +26,7 @@ from fl.system.files import check_exists
 from fl.system.machine import portable
 from fl.system.processes.supervision import interrupt_on_signals
 from fl.system.text import counted
-from server.commands._options import NumSites
+from server.commands.options import NumSites
 from server.processes.discovery import choose_home
 
 if TYPE_CHECKING:
@@ -104,9 +104,9 @@ def up(
         from fl.data.partitioning import SplitConfig
         from server.commands.access import dashboard
         from server.flower.fab import parse_overrides
-        from server.local import FederationConfig, LocalFederation, _flower_cli
-        from server.local._population import with_sites
+        from server.local import FederationConfig, LocalFederation, flower_cli
         from server.local.federation import MAX_SITES
+        from server.local.population import with_sites
         from server.local.shards import ShardsConfig, site_names
     shards, names = None, tuple[str, ...]()
     if task is not None:
@@ -153,7 +153,7 @@ def up(
             console.say(f"{site} serves models at {server['url']}, with the token in {server['token_file']}")
         console.say(f"the control plane is at {federation.control_plane_url}")
         dashboard.announce(federation.server)
-        flower_home = shlex.quote(str(federation.home / _flower_cli.DIRECTORY))
+        flower_home = shlex.quote(str(federation.home / flower_cli.DIRECTORY))
         console.say(f"run a Flower app with: FLWR_HOME={flower_home} flwr run . --stream")
         console.say(f"ready at {federation.control.address}; press Ctrl-C to stop")
         try:
@@ -212,7 +212,7 @@ def _read_task(task: str, tables: Mapping[str, Any]) -> tuple[str, Mapping[str, 
         return task, {}, Path.cwd() if ":" in task else None, None, 1
     from fl.runfile import RunConfig, options
     from fl.tasks import hub
-    from server.commands._settings import review
+    from server.commands.settings import review
 
     config = RunConfig.from_dict({name: table for name, table in tables.items() if name not in _SITE_TABLES})
     review(config, path := Path(task))

@@ -14,7 +14,7 @@ from fl.report.kinds import RESULT_FORMATS
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.commands._journal_runs import JournalRuns
+    from server.commands.journal_runs import JournalRuns
     from server.views.run.run_results import QueryResult
     from server.views.run.runs import RunDetail
 

@@ -18,8 +18,8 @@ from fl.system.error_details import (
     RetryAfter,
     detail_of,
 )
-from server.commands import _completion
-from server.commands._options import Centre, connected
+from server.commands import completion
+from server.commands.options import Centre, connected
 
 if TYPE_CHECKING:
     from server.settings.retention import RetentionConfig
@@ -34,7 +34,7 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be
 @connected
 def delete_runs(
     references: Annotated[
-        list[str], typer.Argument(metavar="RUN...", help="Names of finished runs.", autocompletion=_completion.runs)
+        list[str], typer.Argument(metavar="RUN...", help="Names of finished runs.", autocompletion=completion.runs)
     ],
     yes: Yes = False,
     dry_run: DryRun = False,

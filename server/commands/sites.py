@@ -24,20 +24,20 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system.files import write_atomic
-from server.commands import _completion
-from server.commands._options import Centre, TokenOut, administers
+from server.commands import completion
 from server.commands.centre.server import age
+from server.commands.options import Centre, TokenOut, administers
 from server.registry import enrolment
 from server.registry.sites import SiteRecord
 
 if TYPE_CHECKING:
-    from server.commands._invitation import Invitations
+    from server.commands.invitation import Invitations
     from server.views.site.fleet import SiteRow
     from server.views.site.site_errors import SiteError
 
 app = typer.Typer(help="Invite, approve, list and revoke the centre's sites.", no_args_is_help=True)
 
-Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.", autocompletion=_completion.sites)]
+Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.", autocompletion=completion.sites)]
 Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
 Hours = Annotated[float | None, typer.Option(help="Validity of the join token. [dim]default: enrolment.token_hours[/]")]
 _MoreSites = Annotated[list[str] | None, typer.Argument(metavar="[ID]...", help="Further sites, with --cluster.")]
@@ -123,7 +123,7 @@ def _invite(
     if hours is not None and not math.isfinite(hours):
         raise ConfigError(f"--hours is {hours}", hint="give a number, such as 24")
     if cluster is not None:
-        from server.commands._invitation import Invitations
+        from server.commands.invitation import Invitations
 
         invitations = Invitations(
             sites,
@@ -197,7 +197,7 @@ def approve(
     site: Annotated[
         str | None,
         typer.Argument(
-            metavar="ID", help="The site's id; omit it to list pending sites.", autocompletion=_completion.sites
+            metavar="ID", help="The site's id; omit it to list pending sites.", autocompletion=completion.sites
         ),
     ] = None,
     fingerprint: Annotated[

@@ -11,7 +11,7 @@ from fl import console
 from fl.commands.options import AsJson
 from fl.errors import UnreachableError
 from fl.report.condition import headline
-from server.commands._options import Centre, connected
+from server.commands.options import Centre, connected
 
 if TYPE_CHECKING:
     from server.views.health import Status

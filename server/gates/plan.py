@@ -16,7 +16,7 @@ from fl.metrics import CLIPPED_LOSS
 from fl.runfile import MeasureSection, PrivacySection, RunConfig
 from fl.tasks.registry.comparison import _split_categories, with_overrides
 from fl.workflows import standardisation
-from server.gates import _units
+from server.gates import units
 from server.gates.queries import (
     DEFAULT_SCOPE,
     Scope,
@@ -92,7 +92,7 @@ def plan(
             if not any(name == CLIPPED_LOSS for _, name, _ in gate.bounds()):  # a pipeline keeps its run's names
                 runs[EVALUATION] = with_metric_limits(runs[EVALUATION], privacy.metric_limits)
         has_loss = any(name == "loss" for _, name, _ in gate.bounds())
-        if has_loss and any(_units.may_be_computed(RunConfig.from_dict(one.run_file)) for one in compared):
+        if has_loss and any(units.may_be_computed(RunConfig.from_dict(one.run_file)) for one in compared):
             runs[EVALUATION] = _with_r2(runs[EVALUATION])
     if baseline:
         check_baseline(RunConfig.from_dict(model.run_file), baseline, model.label)

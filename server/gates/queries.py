@@ -153,10 +153,10 @@ def model_query(
     Raises:
         ConfigError: If a Flower app trained a model, or the models' tasks read the data differently.
     """
-    from server.store import _erased  # the store is slow to import, and other queries do not need it
+    from server.store import erased_mark  # the store is slow to import, and other queries do not need it
 
     for model in models:
-        _erased.refuse(model.row.number, model.row.erased)
+        erased_mark.refuse(model.row.number, model.row.erased)
     if of_app := next((model for model in models if model.row.app), None):
         raise has_no_task(f"{of_app.label} comes from")
     first, *others = models

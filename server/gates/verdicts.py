@@ -17,10 +17,10 @@ from fl.report import formatting, result
 from fl.report.evidence import tables
 from fl.system.text import counted
 from fl.workflows.analytics import _OWN_UNITS
-from server.gates import _units
-from server.gates._coverage import Coverage, lacking, without_value
-from server.gates._preflight import SIGMAS
+from server.gates import units
+from server.gates.coverage import Coverage, lacking, without_value
 from server.gates.plan import EVALUATION, VOTE
+from server.gates.preflight import SIGMAS
 from server.gates.queries import DEFAULT_QUORUM, SPLIT_HINT
 from server.settings.gate import Gate, Votes
 
@@ -144,7 +144,7 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
         return dataclasses.replace(
             verdict, holds=False, words=f"{verdict.words} without an interval ({estimate.cause})"
         )
-    if not math.isclose(estimate.value, verdict.found, rel_tol=1e-6, abs_tol=1e-12):  # see ``_units``
+    if not math.isclose(estimate.value, verdict.found, rel_tol=1e-6, abs_tol=1e-12):  # see ``units``
         return dataclasses.replace(verdict, holds=False, words=f"{verdict.words} without an interval in that unit")
     holds = bound.holds(estimate.lower) and bound.holds(estimate.upper)
     ends = f"{formatting.decimals(estimate.lower)} to {formatting.decimals(estimate.upper)}"
@@ -197,11 +197,11 @@ def _verdict(
     )
     if where == "against" and len(models) < 2:
         return dataclasses.replace(failed, holds=True, words=NO_BASELINE)
-    factor = _units.correction(models[0]) if name == "loss" and models else 1.0
+    factor = units.correction(models[0]) if name == "loss" and models else 1.0
     if (where, name) == ("centre", "loss") and not model.app:
-        factor = _units.centre_correction(model.metrics.get("centre", {})) or factor
+        factor = units.centre_correction(model.metrics.get("centre", {})) or factor
     if factor > 1:
-        failed = dataclasses.replace(failed, warnings=(_units.inflation_warning(factor),))
+        failed = dataclasses.replace(failed, warnings=(units.inflation_warning(factor),))
     if where == "centre":
         setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
         value = _metric_value(model.metrics.get("centre", {}), name, f"was not measured at the centre, see {setting}")
@@ -223,7 +223,7 @@ def _verdict(
         return dataclasses.replace(failed, words=f"undefined for the other model: {cause}")
     other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
     if name in ("loss", CLIPPED_LOSS):
-        if not (has_units and (factors := _units.to_baseline(*models))):
+        if not (has_units and (factors := units.to_baseline(*models))):
             return dataclasses.replace(failed, words=f"not comparable ({_OWN_UNITS})")
         value, other = value * factors[0], other * factors[1]
     noise = noise and math.hypot(noise, models[1]["noise"].get(name, 0.0))

@@ -21,8 +21,8 @@ from grpc import aio
 
 from fl.errors import FLError, RefusedError
 from fl.protocol import revocation
-from server.gateway._duplicates import Refusal
 from server.gateway.counters import Counters
+from server.gateway.duplicates import Refusal
 from server.gateway.limits import SiteLimits
 from server.gateway.nodes import Node, Nodes
 from server.gateway.site_registry import SiteRegistry

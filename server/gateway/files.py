@@ -44,8 +44,8 @@ from fl.link.files import (
 from fl.system.files import storage_error
 from fl.system.files.hashes import FILE_DIGEST
 from server.gateway.counters import Counters
-from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node, NotReadyError
+from server.gateway.routing.mailboxes import DirectMessage
 from server.settings.gateway import MIB, GatewayConfig
 
 RETENTION_S = 3600.0

@@ -18,7 +18,7 @@ from fl.flower.wire import node_auth
 from fl.link import link_pb2 as link
 from fl.protocol import handshake
 from fl.protocol.tags import Tag, with_tag
-from server.gateway.direct.mailboxes import DirectMessage, Mailbox
+from server.gateway.routing.mailboxes import DirectMessage, Mailbox
 from server.registry.sites import Admitted
 
 RECOVERY_S = 60.0

@@ -26,8 +26,8 @@ from fl.errors import StorageError
 from fl.protocol.hours import Spans
 from fl.system.machine.portable import socket_name
 from server.gateway import store_access
-from server.gateway.direct import serverapps
-from server.gateway.direct.router import Router
+from server.gateway.routing import serverapps
+from server.gateway.routing.router import Router
 
 log = logging.getLogger(__name__)
 

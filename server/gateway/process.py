@@ -24,14 +24,14 @@ from fl.system.logs import log_records
 from fl.system.machine import memory
 from fl.system.processes import liveness
 from fl.system.processes.hangs import Hang
-from server import _hangs
-from server.gateway._request_states import RequestStates
+from server import hangs
 from server.gateway.admission import Admission
 from server.gateway.counters import Counters
 from server.gateway.health import serve_health
 from server.gateway.nodes import Nodes
 from server.gateway.presence import Presence
 from server.gateway.releases import ReleaseDelivery
+from server.gateway.request_states import RequestStates
 from server.gateway.servicers import EnrolmentService, LinkService
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
@@ -283,7 +283,7 @@ async def _serve(home: Home, registrar: Registrar) -> None:
 
     def report_supervisor(silent_s: float) -> None:
         if home.root == Path(os.path.abspath(home.path)):  # a program need not poll its local federation
-            _hangs.record(home, Hang(_hangs.SUPERVISOR, silent_s, is_replaced=False))
+            hangs.record(home, Hang(hangs.SUPERVISOR, silent_s, is_replaced=False))
 
     async with gateway.running():
         heartbeat = asyncio.create_task(liveness.beat_forever(report_supervisor))

@@ -22,15 +22,15 @@ from fl.link.chunks import Piece
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from fl.protocol import handshake
-from server.gateway import _request_states, files, store_access
-from server.gateway._clocks import Clocks
-from server.gateway._duplicates import Duplicates, Refusal
-from server.gateway._kept_work import KeptWork
+from server.gateway import files, request_states, store_access
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
+from server.gateway.clocks import Clocks
 from server.gateway.counters import Counters
-from server.gateway.direct.exchange import Exchange
+from server.gateway.duplicates import Duplicates, Refusal
 from server.gateway.nodes import Node, NotReadyError
 from server.gateway.releases import ReleaseDelivery
+from server.gateway.retained_work import KeptWork
+from server.gateway.routing.exchange import Exchange
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
 from server.registry.sites import Admitted
@@ -199,7 +199,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
     async def Activity(self, request: link.ActivityReport, context: Context) -> link.ActivityReply:
         """Record the states of a site's requests, and return which of its kept work is unwanted."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
-            _request_states.note_report(node, request)
+            request_states.note_report(node, request)
             return await self._kept_work.answer(node, request)
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:

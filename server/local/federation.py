@@ -46,13 +46,13 @@ from fl.system.network import ports
 from fl.system.processes import fork_server
 from fl.system.processes.interrupts import deferred_interrupts
 from fl.system.processes.supervision import Group, Restart, environment, python
-from server._revision import REVISION, revision_lock
 from server.home import Home
-from server.local import _flower_cli, opt_ins, shards
+from server.local import flower_cli, opt_ins, shards
 from server.processes import superlink, supervisor
 from server.processes.discovery import FEDERATION, GRACE_S, TICK_S, acquire_lock, write_facts
 from server.registry import flower_nodes, join_tokens
 from server.registry.registrar import Registrar, init_home
+from server.revision import REVISION, revision_lock
 from server.scheduler.recover import stop_unfinished
 from server.settings.gateway import GatewayConfig
 from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
@@ -291,9 +291,9 @@ class LocalFederation:
         self._progress("waiting for the control plane", 2, 4)  # first, because polling the sites slows SuperLink
         self.control_plane_url = supervisor.wait_for_control_plane(self._group, self.server, say=self._say)
         # The connection stays, because without one flwr would silently start a simulation.
-        self._group.erase(home / _flower_cli.DIRECTORY / _flower_cli.CREDENTIALS)
-        _flower_cli.log_in(home / _flower_cli.DIRECTORY, self.server.path)
-        _flower_cli.exclude_from_app(home, self._say)
+        self._group.erase(home / flower_cli.DIRECTORY / flower_cli.CREDENTIALS)
+        flower_cli.log_in(home / flower_cli.DIRECTORY, self.server.path)
+        flower_cli.exclude_from_app(home, self._say)
         self._progress("waiting for the sites", 3, 4)
         self._wait(lambda: self._all_online(names), "bringing all sites online", tick_s=0.3)
         step("all sites are online")

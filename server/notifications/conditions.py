@@ -17,7 +17,7 @@ from server.home import Home
 from server.registry.ca import DAY_S
 from server.settings.notify import Kind
 from server.store.tables import Certificate, RoundReply, Site
-from server.views import _expiry, health
+from server.views import expiring, health
 from server.views.disk import disk_space
 from server.views.site.condition import OVERDUE, clock
 
@@ -95,8 +95,8 @@ def current_conditions(
 
 def _expiries(session: Session, now_s: float, home: Home) -> Iterator[Condition]:
     """Yield a condition for all that needs renewal: when it is due, and again when it has expired."""
-    for expiry in _expiry.current(session, now_s, home):
-        if expiry.subject == _expiry.API_CERTIFICATE:  # one of the centre's own certificates
+    for expiry in expiring.current(session, now_s, home):
+        if expiry.subject == expiring.API_CERTIFICATE:  # one of the centre's own certificates
             continue
         yield Condition(
             kind=_KIND_OF_EXPIRY[expiry.kind],
@@ -193,7 +193,7 @@ def _certificates_of_the_centre(files: Sequence[tuple[str, Path]], now_s: float)
         except (OSError, ValueError):  # the server that uses the certificate reports this error
             continue
         ends_s, begins_s = found.not_valid_after_utc.timestamp(), found.not_valid_before_utc.timestamp()
-        due_s = _expiry.warning_time_s(begins_s, ends_s)
+        due_s = expiring.warning_time_s(begins_s, ends_s)
         if due_s < now_s:
             owner = "control plane" if name == "control room" else name  # the stored subject is a fixed value
             verb = "expires" if ends_s > now_s else "expired"

@@ -23,15 +23,15 @@ from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from server import journals
-from server.gates import _schemas, plan, verdicts
-from server.gates._coverage import lacking
+from server.gates import plan, schemas, verdicts
+from server.gates.coverage import lacking
 from server.gates.queries import TrainedModel
 from server.pipelines import data_check
 from server.pipelines.submissions import Submitter, author_of
 from server.scheduler.states import DELETED
 from server.settings.gate import Gate
 from server.settings.pipeline import PipelineConfig
-from server.store import _erased, pipelines
+from server.store import erased_mark, pipelines
 from server.store.pipelines import EXECUTOR
 from server.store.tables import Execution, Model, Pipeline, RoundReply, Run, StageRun
 from server.views.model.models import find_alias
@@ -212,7 +212,7 @@ class Stages:
             return
         project, release = self._pipeline.project, self._config.release
         if release and (
-            why := _schemas.refusal(self._session, self._home, project, alias, execution.model, release.sites)
+            why := schemas.refusal(self._session, self._home, project, alias, execution.model, release.sites)
         ):
             declare = command("release", project, alias, "--key FILE --new-schema")
             fix = f"fl model promote {execution.model} {alias}, then {declare}"
@@ -307,7 +307,7 @@ class Stages:
         number = self._alias(alias) if alias else None
         if number is None:
             return None
-        _erased.check(self._session, number)
+        erased_mark.check(self._session, number)
         return plan.load_model(self._session, self._home, number)
 
     def _record(self, action: str, **details: Any) -> None:

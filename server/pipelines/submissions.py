@@ -1,7 +1,7 @@
 """Transactions that change an execution and submit its runs together, so that no crash submits a run twice.
 
 A run's journal is created before its row is committed. After a rollback or a crash the journal is an orphan, which is
-recognised by its mark (``server._submitting``) and removed here.
+recognised by its mark (``server.submitting``) and removed here.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from fl.errors import RefusedError, StorageError
 from fl.runfile import RunConfig
-from server import _submitting
+from server import submitting
 from server.actions import Actions
 from server.actions.pipelines import lost_access
 from server.events.hub import EventHub, Topic
@@ -109,8 +109,8 @@ class Submitter:
                 return
             known = set(session.scalars(select(Run.name)))
         for directory in self.actions.home.runs.glob("*/"):
-            if directory.name not in known and _submitting.is_marked(directory):
-                _submitting.remove_directory(directory)
+            if directory.name not in known and submitting.is_marked(directory):
+                submitting.remove_directory(directory)
 
     def _remove_rolled_back(self) -> None:
         """Ask the store which runs exist, because a commit may succeed although its response is lost."""
@@ -119,7 +119,7 @@ class Submitter:
         with self.actions.store.read() as session:
             committed = set(session.scalars(select(Run.name).where(Run.name.in_(self._unconfirmed))))
         for name in set(self._unconfirmed) - committed:
-            _submitting.remove_directory(self.actions.home.runs / name)
+            submitting.remove_directory(self.actions.home.runs / name)
         self._unconfirmed.clear()
 
 

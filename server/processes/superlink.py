@@ -21,7 +21,7 @@ from fl.system.files import write_atomic
 from fl.system.network import ports
 from fl.system.processes import fork_server, supervision
 from fl.system.processes.supervision import Group, Restart
-from server import _hangs
+from server import hangs
 from server.flower import task_leases
 from server.flower.certificates import Files
 
@@ -91,7 +91,7 @@ def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mappin
     argv = fork_server.server(modules)
     server = group.start(name, argv, env=env, log=home / "forks.log", restart=RESTART, has_heartbeat=True)
     if modules == SERVERAPP:
-        server.forks_name = _hangs.SERVERAPP
+        server.forks_name = hangs.SERVERAPP
     return path
 
 
@@ -110,7 +110,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     ]
     argv = fork_server.forked_command(argv)
     executor = group.start(EXECUTOR, argv, env=env, log=home / "executor.log", restart=RESTART)
-    executor.forks_name = _hangs.SERVERAPP
+    executor.forks_name = hangs.SERVERAPP
 
 
 def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, str]:

@@ -28,7 +28,7 @@ from fl.system.network import ports
 from fl.system.processes import fork_server, process_states, supervision
 from fl.system.processes.hangs import MAX_DOUBLINGS, Hang
 from fl.system.processes.supervision import Child, Group, Restart, python
-from server import _hangs
+from server import hangs
 from server.flower import certificates
 from server.home import Home
 from server.processes import gateway, superlink
@@ -79,7 +79,7 @@ def _start(
 ) -> None:
     """As ``start``, without importing Flower into the supervisor unless runs were interrupted."""
     home.config()
-    group.on_hang = functools.partial(_hangs.record, home)
+    group.on_hang = functools.partial(hangs.record, home)
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
     keys = home.superlink / "keys"

@@ -32,9 +32,9 @@ from fl.secagg.roster import iso
 from server.registry import presence, releases
 from server.registry.marks import KeptMarks
 from server.store import Store, availability_history, run_traffic, site_revisions
-from server.store._totals import Totals
 from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, GatewayHeartbeat, Key, Request, Served, Site, Tally, Token
+from server.store.totals import Totals
 
 CERTIFICATE_RETENTION_S = 90 * 86_400.0
 """How long a certificate stays in the store after it expires."""

@@ -2,7 +2,7 @@
 
 A deletion has three steps, and a crash at any point leaves either the whole run or a deleted one:
 
-1. ``kept_files`` copies what the registered models need.
+1. ``retained_files`` copies what the registered models need.
 2. One transaction checks the run again, marks it as deleted and writes the audit record.
 3. ``purge`` removes the data. The control plane repeats this step until it is complete.
 """
@@ -20,7 +20,7 @@ from fl.journal.checkpoint import model_path
 from fl.system.files.disk import size_bytes
 from fl.system.files.file_errors import writing
 from server.home import Home
-from server.retention import kept_files, references, reserve
+from server.retention import references, reserve, retained_files
 from server.retention.references import UnfinishedRuns
 from server.scheduler import model_cards
 from server.scheduler.states import DELETED, FINISHED
@@ -29,7 +29,7 @@ from server.store.audit import Actor
 from server.store.tables import DeletedModel, Model, Run
 from server.views.page import NotFoundError, Visible, check_model_not_deleted, find_run, restrict_projects
 from server.views.retention import Deletion
-from server.views.run import _contributors
+from server.views.run import contributing_sites
 
 
 class Deleter:
@@ -74,8 +74,8 @@ class Deleter:
         deletion = describe_run(self._home, run, models)
         with self._writing():
             if not deletion.was_deleted:
-                kept_files.keep_models(self._home, run.name, models)
-                kept_files.keep_lineage(self._home, children)
+                retained_files.keep_models(self._home, run.name, models)
+                retained_files.keep_lineage(self._home, children)
         with self._store.write() as session:
             run = self._deletable_run(session, run.name)
             run.is_purged = False
@@ -85,7 +85,7 @@ class Deleter:
                 raise BusyError(f"run {run.name} registered a model just now", hint="repeat the command")
             model_cards.record(session, run, self._home.runs / run.name)
             facts = {"project": run.project, "freed_bytes": deletion.freed_bytes, "kept_models": deletion.kept_models}
-            sites = _contributors.of_run(session, self._home, run).audit_facts()
+            sites = contributing_sites.of_run(session, self._home, run).audit_facts()
             before, after = {"state": run.state}, {"state": DELETED, **facts, **sites}
             audit.append(session, actor, "run.delete", run.name, before=before, after=after, at_s=now_s)
             run.state, run.changed_s, run.deleted_by = DELETED, now_s, actor.who[:64]
@@ -112,7 +112,7 @@ class Deleter:
             self._deletable_model(session, number)
             children = references.warm_started_runs(session, [references.path_of_model(number)])
         with self._writing():
-            kept_files.keep_lineage(self._home, children)
+            retained_files.keep_lineage(self._home, children)
         with self._store.write() as session:
             model, run = self._deletable_model(session, number)
             deletion = describe_model(self._home, model, run)
@@ -169,8 +169,11 @@ class Deleter:
 def describe_run(home: Home, run: Run, models: Sequence[Model]) -> Deletion:
     """Describe the deletion of a run that has these models."""
     journal = home.runs / run.name
-    moved = [model for model in models if not kept_files.model_copy(home, model.number).is_file()]
-    kept = [*(model_path(journal, model.round) for model in moved), *(kept_files.code_files(journal) if models else ())]
+    moved = [model for model in models if not retained_files.model_copy(home, model.number).is_file()]
+    kept = [
+        *(model_path(journal, model.round) for model in moved),
+        *(retained_files.code_files(journal) if models else ()),
+    ]
     removed = (journal, home.restored_logs / run.name, home.path / "files" / (run.flower_run or "none"))
     return Deletion(
         kind="run",
@@ -190,7 +193,7 @@ def describe_model(home: Home, model: Model, run: Run) -> Deletion:
         name=str(model.number),
         project=run.project,
         finished_s=model.created_s,
-        freed_bytes=sum(map(size_bytes, kept_files.model_files(home, model.number))),
+        freed_bytes=sum(map(size_bytes, retained_files.model_files(home, model.number))),
     )
 
 

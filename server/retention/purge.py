@@ -23,12 +23,12 @@ from fl.journal.event_log import EVENTS
 from fl.system.files import Lock, storage_error
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home
-from server.retention import _erased_files, kept_files
+from server.retention import erased_files, retained_files
 from server.retention.references import initial_model_of
 from server.scheduler import journal_lock
 from server.scheduler.app_submissions import submissions_of
 from server.scheduler.states import ACTIVE, DELETED
-from server.store import Store, _usage, round_history
+from server.store import Store, round_history, usage_totals
 from server.store.tables import Counter, DeletedModel, Metric, MetricSummary, Model, Round, RoundReply, Run
 
 BATCH_ROWS = 2000
@@ -84,10 +84,10 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
         return False
     # Files first, because the following transactions need disk space.
     _remove_directories(home, name)
-    for path in (path for number in deleted_models for path in kept_files.model_files(home, number)):
+    for path in (path for number in deleted_models for path in retained_files.model_files(home, number)):
         _remove(path)
     if not rounds:
-        _remove(kept_files.kept_code(home, name))
+        _remove(retained_files.kept_code(home, name))
     while _remove_rows(store, run.number, rounds, now_s):
         if should_stop():
             return False
@@ -110,7 +110,7 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
 
 def _erased_files_of(session: Session, home: Home, run: Run) -> list[Path]:
     models = session.scalars(select(Model).where(Model.run == run.number)).all()
-    return [path for model in models for path in _erased_files.to_remove(session, home, model)]
+    return [path for model in models for path in erased_files.to_remove(session, home, model)]
 
 
 def _remove_directories(home: Home, name: str) -> None:
@@ -143,7 +143,7 @@ def _remove_rows(store: Store, run: int, kept_rounds: Collection[int], now_s: fl
     with store.write() as session:
         if round_history.collect_batch(session, now_s, run=run):
             return True
-        _usage.discard(session, run)
+        usage_totals.discard(session, run)
         return (
             _delete_batch(session, RoundReply, RoundReply.run == run)
             or _delete_batch(session, Metric, (Metric.run == run) & Metric.round.not_in(kept_rounds))

@@ -16,10 +16,10 @@ from fl.runfile import RunConfig
 from fl.system.files import state_directory
 from server.home import Home
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
-from server.store import _ancestry, _erased
-from server.store._uploaded_files import project_of
+from server.store import erased_mark, model_parents
 from server.store.model_files import _deleted_origin_of, origin_of
 from server.store.tables import Alias, Execution, Model, Pipeline, Rollout, Run, StageRun
+from server.store.uploaded_files import project_of
 from server.views.page import Visible
 
 
@@ -69,18 +69,20 @@ def protected_models(session: Session) -> dict[int, str]:
     pending = [session.get_one(Model, number).run for number in reasons]
     seen = set(pending)
     while pending:
-        origin = _ancestry.parent_on_card(session, session.get_one(Run, pending.pop()))
+        origin = model_parents.parent_on_card(session, session.get_one(Run, pending.pop()))
         if origin and origin.model:
             reasons.setdefault(origin.model, "it is an ancestor of a model that has or had an alias or a release")
         if origin and origin.run.number not in seen:
             seen.add(origin.run.number)
             pending.append(origin.run.number)
-    return reasons | {model.number: "its weights are erased, and its card stays" for model in _erased.models(session)}
+    return reasons | {
+        model.number: "its weights are erased, and its card stays" for model in erased_mark.models(session)
+    }
 
 
 def initial_model_of(run: Run) -> str:
     """Return the stored path of the model that a run started from; empty if there is none."""
-    return _ancestry.initial_path(run)
+    return model_parents.initial_path(run)
 
 
 def follow_moved_models(session: Session, home: Home, config: RunConfig, base: Path, visible: Visible) -> RunConfig:
@@ -93,7 +95,7 @@ def follow_moved_models(session: Session, home: Home, config: RunConfig, base: P
         is_checkpoint = (base / path).resolve().is_relative_to(home.runs.resolve())
         is_visible = visible is None or origin.run.project in visible
         if is_visible and home._manages(base / path):
-            _erased.check(session, origin.model)
+            erased_mark.check(session, origin.model)
         return str(home.models.resolve() / f"{origin.model}.safetensors") if is_checkpoint and is_visible else path
 
     if config.run.initial_model:
@@ -131,10 +133,10 @@ def _check_not_erased(session: Session, home: Home, run: Run) -> None:
     for stored in filter(None, (initial_model_of(run), *(run.run_file.get("measure") or {}).get("models", ()))):
         origin = origin_of(session, stored)
         if origin and origin.model and home._manages(Path(state_directory.expand(stored, home.root))):
-            _erased.check(session, origin.model)
-    if digest := _ancestry.initial_digest(session, run):
+            erased_mark.check(session, origin.model)
+    if digest := model_parents.initial_digest(session, run):
         # Only in the run's project, because a refusal would reveal another project's model.
         query = select(Model).join(Run, Run.number == Model.run).where(Run.project == run.project)
         identical = session.scalars(query.where(Model.digest == digest)).all()
-        if identical and all(_erased.read(model.provenance) for model in identical):
-            _erased.check(session, identical[0].number)
+        if identical and all(erased_mark.read(model.provenance) for model in identical):
+            erased_mark.check(session, identical[0].number)

@@ -11,12 +11,12 @@ from sqlalchemy.orm import Session
 
 from server.backup.erasures import Contents, KnownErasure
 from server.home import Home
-from server.retention import _erasure
+from server.retention import model_erasure
 from server.retention.deletion import Deleter
 from server.retention.purge import purge
 from server.scheduler.models import next_number
 from server.scheduler.states import DELETED, FINISHED
-from server.store import Store, _erased, audit
+from server.store import Store, audit, erased_mark
 from server.store.audit import Actor
 from server.store.tables import DeletedModel, Model, Run, Use
 
@@ -28,11 +28,11 @@ def repeat(store: Store, home: Home, known: KnownErasure, actor: Actor, now_s: f
             return None
         run = session.scalars(select(Run).where(Run.name == known.run)).one()
         number = _registered(session, home, run, known)
-        for stopped in (run, *_erasure.dependants(session, home, number)):
+        for stopped in (run, *model_erasure.dependants(session, home, number)):
             _stop(session, stopped, actor, f"model {number} was erased after the backup", now_s)
     deleter = Deleter(store, home, keep_tag="", is_repeating=True)
-    mark = _erased.Erased(at_s=known.at_s, by=known.by, reason=known.reason)
-    _erasure.erase(store, home, deleter, number, actor, known.reason, now_s, mark=mark)
+    mark = erased_mark.Erased(at_s=known.at_s, by=known.by, reason=known.reason)
+    model_erasure.erase(store, home, deleter, number, actor, known.reason, now_s, mark=mark)
     purge(store, home, known.run, now_s)
     return number
 

@@ -17,13 +17,13 @@ from fl.system.files import partial_files
 from server.backup import scheduled
 from server.events.hub import EventHub
 from server.home import Home
-from server.retention import _erased_files, _killed_submissions, _uploaded_files, policy, reserve
+from server.retention import erased_files, killed_submissions, policy, reserve, uploaded_files
 from server.retention.deletion import Deleter
 from server.retention.purge import PAUSE_S, purge
 from server.scheduler.queue import HALF_LIFE_S
 from server.scheduler.states import DELETED
 from server.settings.retention import RetentionConfig
-from server.store import Store, _erased, audit
+from server.store import Store, audit, erased_mark
 from server.store.audit import Actor
 from server.store.tables import AccessToken, Run, Use
 from server.views.page import NotFoundError
@@ -110,8 +110,8 @@ class RetentionWorker:
         present = set(os.listdir(self._home.runs))
         with self._store.read() as session:
             purged = session.execute(select(Run.number, Run.name).where(Run.state == DELETED, Run.is_purged)).all()
-            erased = _erased.models(session)
-            with_weights = {model.run for model in erased if _erased_files.to_remove(session, self._home, model)}
+            erased = erased_mark.models(session)
+            with_weights = {model.run for model in erased if erased_files.to_remove(session, self._home, model)}
         for number, name in purged:
             if name in present or number in with_weights:
                 with self._store.write() as session:
@@ -155,7 +155,7 @@ class RetentionWorker:
 
     def _delete_uploads(self) -> None:
         if not self._is_paused():
-            _uploaded_files.delete_unused(self._store, self._home, POLICY_ACTOR, self._now())
+            uploaded_files.delete_unused(self._store, self._home, POLICY_ACTOR, self._now())
 
     def _delete_tokens(self) -> None:
         """Delete long-expired access tokens. A revoked one stays as long, because a backup may have it as valid.
@@ -173,7 +173,7 @@ class RetentionWorker:
                 session.execute(delete(AccessToken).where(is_old))
 
     def _delete_killed_submissions(self) -> None:
-        _killed_submissions.remove_directories(self._store, self._home, self._now())
+        killed_submissions.remove_directories(self._store, self._home, self._now())
 
     def _delete_partial_files(self) -> None:
         directories = (".", "*", "control/*", "superlink/*", "runs/*")

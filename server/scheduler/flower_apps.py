@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from fl.errors import FLError, InputError, StorageError, UnreachableError
 from fl.flower.wire.control import _FailedError
-from server.scheduler import _space
+from server.scheduler import space
 from server.scheduler.app_submissions import AppSubmissions, find_flower_run
 from server.scheduler.launches import Launches
 from server.scheduler.transitions import Transitions
@@ -101,7 +101,7 @@ class Apps:
             self._transitions.move(run, "died", err.message)
         except (_FailedError, StorageError) as err:  # as on a full disk
             failed_s = self._failed_s[run.number] = [*failed_s, self._now()]
-            has_timed_out = failed_s[-1] - failed_s[0] >= _space.wait_s(run)
+            has_timed_out = failed_s[-1] - failed_s[0] >= space.wait_s(run)
             self._transitions.move(run, "fail" if has_timed_out else "died", err.message)
         except FLError as err:
             self._transitions.move(run, "fail", err.message)

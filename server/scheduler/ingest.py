@@ -28,13 +28,13 @@ from fl.protocol.port import EVALUATION
 from fl.report.facts.history import History
 from fl.report.facts.outcomes import STORED_OUTCOME, Change
 from fl.report.summary import summarise
-from server.scheduler._timing import Timing
 from server.scheduler.breakdown import BreakdownWriter
-from server.store import Store, _usage, metric_summaries
-from server.store._totals import Totals
-from server.store._values import storable_count, storable_report, storable_text
+from server.scheduler.timing import Timing
+from server.store import Store, metric_summaries, usage_totals
 from server.store.rows import invalidate_standing
 from server.store.tables import Failure, Metric, Round, RoundReply, Run
+from server.store.totals import Totals
+from server.store.values import storable_count, storable_report, storable_text
 
 BATCH_LINES = 2000
 """Maximum number of journal lines per transaction."""
@@ -243,7 +243,7 @@ class Ingest:
                 self._totals = Totals()
         self._totals.add_to_store(session)
         self._write_replies(session)
-        _usage.discard(session, self.run)
+        usage_totals.discard(session, self.run)
         self._write_streaks(session)
         invalidate_standing(session, {site for _, _, _, site in self._changed})
         # SQLite has no NaN; it and infinity are both shown as "not finite".

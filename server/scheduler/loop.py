@@ -55,24 +55,24 @@ from fl.protocol.tags import Tag, has_tag
 from fl.system.backoff import backoff_s
 from fl.system.processes.hangs import Hang
 from fl.workflows.analytics import RESULT
-from server import _hangs
+from server import hangs
 from server.events.hub import EventHub
 from server.home import Home
-from server.scheduler import _space, journal_lock, models, queue
-from server.scheduler._reconnection import Reconnection
-from server.scheduler._superlink_errors import SuperLinkErrors
-from server.scheduler._wake_up import WakeUp
+from server.scheduler import journal_lock, models, queue, space
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
 from server.scheduler.launches import Launches
 from server.scheduler.notify import publish
+from server.scheduler.reconnection import Reconnection
 from server.scheduler.rollouts import Rollouts
 from server.scheduler.states import ACTIVE
 from server.scheduler.submissions import FLOWER_EXCEPTION, Submissions
+from server.scheduler.superlink_errors import SuperLinkErrors
 from server.scheduler.suspended_runs import SuspendedRuns
 from server.scheduler.traces import Traces
 from server.scheduler.transitions import Transitions
+from server.scheduler.wake_up import WakeUp
 from server.store import Store
 from server.store.tables import Run, Use
 
@@ -331,9 +331,9 @@ class Controller:
         if disabled := watched.ingest.seen.resume_disabled:
             self._abort(run, watched, "fail", f"{reason}, and the run cannot be resumed: {disabled}")
             return
-        if live.full_since_s(self._journal(run)) is not None or _space.is_full(self.home.path):
-            self.transitions.move(run, "died", _space.DISK_FULL)  # first, because it fails while the store is full
-            log.warning("run %s waits for space: %s", run.name, _space.DISK_FULL)
+        if live.full_since_s(self._journal(run)) is not None or space.is_full(self.home.path):
+            self.transitions.move(run, "died", space.DISK_FULL)  # first, because it fails while the store is full
+            log.warning("run %s waits for space: %s", run.name, space.DISK_FULL)
             self._await_space(run, watched)
             return
         done = watched.ingest.seen.committed.round if watched.ingest.seen.committed else 0
@@ -357,13 +357,13 @@ class Controller:
         if watched.full is None or watched.full[0] != line:
             watched.full = line, now_s
         waited_s = now_s - watched.full[1]
-        if waited_s >= _space.wait_s(run):
-            reason = f"cannot write for {waited_s:.0f} s: {_space.DISK_FULL}"
+        if waited_s >= space.wait_s(run):
+            reason = f"cannot write for {waited_s:.0f} s: {space.DISK_FULL}"
             self._abort(run, watched, "fail", reason, Cause.UNWRITABLE)
             return
         live.mark_full(self._journal(run), watched.full[1])
-        if not _space.is_full(self.home.path):
-            watched.restart_at_s = now_s + min(_space.LONGEST_RETRY_S, max(_space.FIRST_RETRY_S, waited_s))
+        if not space.is_full(self.home.path):
+            watched.restart_at_s = now_s + min(space.LONGEST_RETRY_S, max(space.FIRST_RETRY_S, waited_s))
 
     def _end(self, run: Run, watched: _Watched) -> None:
         """Stop a run's ServerApp, and record the stop in the journal once the lock is free."""
@@ -435,7 +435,7 @@ class Controller:
                 continue
             try:
                 watched = self._watch(run)
-                latest_s = now_s + max(LONGEST_DELAY_S, _space.LONGEST_RETRY_S)
+                latest_s = now_s + max(LONGEST_DELAY_S, space.LONGEST_RETRY_S)
                 watched.restart_at_s = min(watched.restart_at_s, latest_s)  # the clock may be set back
                 if now_s >= watched.restart_at_s:
                     self._start(run, watched)
@@ -449,7 +449,7 @@ class Controller:
             self._wait_for_journal(run, watched)
             return
         watched.busy_since_s = None
-        if _space.is_full(self.home.path):
+        if space.is_full(self.home.path):
             if run.state == "interrupted":
                 self._await_space(run, watched)
             return
@@ -488,7 +488,7 @@ class Controller:
             return
         except FLError as err:
             # Space may be free again by now, and a library may report a full disk as any kind of error.
-            if isinstance(err, StorageError) or _space.is_full(self.home.path):
+            if isinstance(err, StorageError) or space.is_full(self.home.path):
                 self._handle_crash(run, watched, err.message)
             else:
                 self.transitions.move(run, "fail", err.message, cause=err.cause)
@@ -505,7 +505,7 @@ class Controller:
             if journal_lock.kill_holder(self._journal(run)):
                 log.warning("run %s: killed a ServerApp that did not exit", run.name)
                 if run.state == "interrupted":  # a stopped run's ServerApp may merely be in a long step
-                    _hangs.record(self.home, Hang(_hangs.SERVERAPP, KILL_AFTER_S))
+                    hangs.record(self.home, Hang(hangs.SERVERAPP, KILL_AFTER_S))
 
     # ---- utilities ----
 

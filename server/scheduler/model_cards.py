@@ -27,7 +27,7 @@ from fl.journal.events import RoundCommitted
 from fl.privacy.guarantee import Guarantee
 from fl.workflows import standardisation
 from server import journals
-from server.store import _ancestry
+from server.store import model_parents
 from server.store.model_files import origin_of
 from server.store.tables import Metric, Model, ModelResult, RoundReply, Run
 
@@ -64,26 +64,26 @@ def _guarantee(session: Session, run: Run, model: Model, journal: Path) -> Guara
     """Return a private run's guarantee for a model. Without a record of its ancestors, a warm start has no ε."""
     guarantee = ancestry.of_model(model_path(journal, model.round))
     # A download of a Flower app's model has no header, so only the store can tell it from pretrained weights.
-    is_unrecorded = guarantee is None or (not guarantee.is_inherited and _ancestry.parent_on_card(session, run))
-    if is_unrecorded and _ancestry.initial_path(run):
+    is_unrecorded = guarantee is None or (not guarantee.is_inherited and model_parents.parent_on_card(session, run))
+    if is_unrecorded and model_parents.initial_path(run):
         return ancestry.untrained(run.run_file).continuing(None)
     return guarantee
 
 
 def _record_parent(session: Session, run: Run, journal: Path) -> None:
     orphans = session.scalars(select(Model).where(Model.run == run.number, Model.parent_run.is_(None))).all()
-    if not orphans or not _ancestry.initial_path(run):
+    if not orphans or not model_parents.initial_path(run):
         return
-    digest = _ancestry.initial_digest(session, run)
-    if not digest and not _ancestry.parent_on_card(session, run):
+    digest = model_parents.initial_digest(session, run)
+    if not digest and not model_parents.parent_on_card(session, run):
         # An imported journal has no audit record with the digest. Round 0 is a copy, unless the header differs.
         with contextlib.suppress(FLError):
             initialised = load_state(journal).initialised
             digest = initialised.digest if initialised else ""
     for model in orphans:
-        model.provenance = json.dumps(json.loads(model.provenance) | {_ancestry.INITIAL_DIGEST: digest})
+        model.provenance = json.dumps(json.loads(model.provenance) | {model_parents.INITIAL_DIGEST: digest})
     session.flush()
-    if parent := _ancestry.parent_on_card(session, run):
+    if parent := model_parents.parent_on_card(session, run):
         for model in orphans:
             model.parent_run = parent.run.number
             model.parent_round = parent.round

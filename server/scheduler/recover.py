@@ -12,7 +12,7 @@ from fl.errors import JournalError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import EVENTS, load_config, load_state
-from server import _submitting
+from server import submitting
 from server.scheduler.ingest import MAX_INTEGER, ingest_all
 from server.scheduler.models import register
 from server.scheduler.states import ACTIVE
@@ -32,7 +32,7 @@ def adopt(store: Store, folder: Path, *, with_models: bool = True) -> list[str]:
     """
     directories = sorted(folder.iterdir()) if folder.is_dir() else []
     # Before the store is read, because an API replica may complete a submission at any time.
-    journals = [path for path in directories if (path / EVENTS).is_file() and not _submitting.is_marked(path)]
+    journals = [path for path in directories if (path / EVENTS).is_file() and not submitting.is_marked(path)]
     with store.read() as session:
         known = set(session.scalars(select(Run.name)))
     found = []

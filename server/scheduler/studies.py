@@ -11,7 +11,7 @@ from sqlalchemy import select
 from fl.protocol import protection
 from fl.protocol.study import FOR_AUROC, Study
 from server.scheduler.states import ACTIVE
-from server.store import Store, _ancestry
+from server.store import Store, model_parents
 from server.store.tables import Run
 
 
@@ -41,7 +41,7 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             dataset=run.dataset,
             protection="" if run.is_app else protection.declared(run.run_file),
             state_id=_state_id(run) if run.is_app and run.has_journal else "",
-            initial_model="supplied" if _ancestry.initial_path(run) else "",
+            initial_model="supplied" if model_parents.initial_path(run) else "",
             intervals=_further_sums(tables),
             baseline="requested" if has_baseline else "",
         )

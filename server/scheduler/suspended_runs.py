@@ -24,7 +24,7 @@ from fl.link.report import SiteReport, from_json
 from fl.protocol.hours import WINDOW_CHANGED
 from server.home import Home
 from server.registry.roster import Rosters
-from server.scheduler import _space
+from server.scheduler import space
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import DELETED
 from server.scheduler.stored_wait import StoredWait, wait_of
@@ -145,7 +145,7 @@ class SuspendedRuns:
         gone = set(awaited)
         with self._store.read() as session:
             is_online = (Site.state == "active", Site.seen_s.is_not(None), Site.disconnected_s.is_(None))
-            can_work = ~_space.is_site_full() & ~site_revisions.is_incompatible()
+            can_work = ~space.is_site_full() & ~site_revisions.is_incompatible()
             online = frozenset(session.scalars(select(Site.id).where(*is_online, can_work)))
             revoked = frozenset(session.scalars(select(Site.id).where(Site.state == "revoked")))
             for start in range(0, len(awaited), SITES_PER_QUERY):

@@ -19,12 +19,12 @@ from fl.runfile import RoundConfig
 from server.events.hub import EventHub
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
 from server.store import Store, audit, site_revisions
-from server.store._totals import count_run_failure
-from server.store._values import storable_text
 from server.store.audit import Actor
 from server.store.rows import invalidate_standing
 from server.store.tables import Round, RoundReply, Run, Site, Use
 from server.store.tables.runs import OUTSTANDING
+from server.store.totals import count_run_failure
+from server.store.values import storable_text
 
 _log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from fl.errors import ConfigError, StorageError
 from fl.system.files import read_secret
 from fl.system.installation import installing
-from server.store._outages import is_outage
+from server.store.outages import is_outage
 
 BUSY_MS = 15_000
 """How long a writer waits for the lock."""

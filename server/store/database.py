@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session as Session  # for the annotations of pages, w
 
 from fl.errors import ConfigError, StorageError
 from fl.system.processes import liveness
-from server._revision import REVISION as REVISION
+from server.revision import REVISION as REVISION
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
 from server.store.migrations import schema
 from server.store.tables import Base

@@ -23,7 +23,7 @@ from fl.system.files import disk
 from server.home import Home
 from server.scheduler.states import ACTIVE
 from server.store.tables import Round, Run
-from server.views.run import _files
+from server.views.run import app_files
 from server.views.site.condition import Level
 
 MAX_RUNS = 256
@@ -104,7 +104,7 @@ def _output_bytes_per_round(session: Session, run: Run, journal: Path) -> int:
     if end <= 2 or len(times_s := session.scalars(query).all()) < 2:
         return 0
     try:
-        files = itertools.islice(_files.walk(_output_directory(journal)), _MAX_FILES)
+        files = itertools.islice(app_files.walk(_output_directory(journal)), _MAX_FILES)
         return sum(file.size_bytes for file in files if times_s[0] <= file.modified_s < times_s[1]) // (end - 2)
     except OSError:
         return 0

@@ -18,21 +18,21 @@ from sqlalchemy.orm import Session, aliased
 from fl.report.condition import headline
 from fl.report.formatting import count, plural
 from fl.system.formatting import join_names
-from server import _hangs
+from server import hangs
 from server.home import Home
 from server.registry.roster import SIGN_COMMAND, Rosters, describe_unsigned
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
-from server.views import _expiry
-from server.views._advice import action_of, advise
+from server.views import expiring
+from server.views.advice import action_of, advise
 from server.views.disk import disk_space
 from server.views.model import releases, serving_status
 from server.views.page import Visible, restrict
 from server.views.run.queue import Queued, queue
 from server.views.run.runs import RunRow, counts, run_row
 from server.views.run.waits import ACTIVE_OR_SUSPENDED, waits
-from server.views.site import _groups, fleet
+from server.views.site import fleet, problem_groups
 from server.views.site.condition import CRASH_LOOP, NEEDS_UPGRADE, Level, clock
 
 MAX_LISTED = 100
@@ -210,7 +210,7 @@ def status(
     of_runs = [_of_run(run) for run in runs if run.condition in RUN_PROBLEMS]
     of_releases = sorted(_of_releases(session, now_s, visible), key=_severity_key)[:most]
     of_centre = list(_of_centre(session, now_s, home))
-    expiries = _expiry.current(session, now_s, home, token_owners=token_owners) if home else []
+    expiries = expiring.current(session, now_s, home, token_owners=token_owners) if home else []
     of_expiries = [_of_expiry(expiry, now_s) for expiry in expiries]
     found = sorted([*of_centre, *of_expiries, *map(_of_site, rows), *of_runs, *of_releases], key=_severity_key)
     # A run that waits because of the centre has no row of its own; the lists of runs show its wait.
@@ -219,7 +219,7 @@ def status(
     others += [*of_releases, *of_expiries]
     kinds = Count[str]()  # counts all sites, not only the listed ones
     for condition, number in conditions.items():
-        kinds[_groups.kind_of(condition)] += number
+        kinds[problem_groups.kind_of(condition)] += number
     grouped = sorted([*_grouped(session, now_s, rows, kinds, visible), *others], key=_severity_key)
     for row in rows:
         if row.label in _LABELLED:
@@ -261,18 +261,18 @@ def _grouped(
     session: Session, now_s: float, rows: Sequence[fleet.SiteRow], kinds: Mapping[str, int], visible: Visible
 ) -> Iterator[Problem]:
     """Yield the sites' problems, with one row for each outage and for each other group."""
-    groups = _groups.outages(session, now_s) if kinds.get("away") else []
+    groups = problem_groups.outages(session, now_s) if kinds.get("away") else []
     in_outage = {site for group in groups for site in group.sites}
     rest = [row for row in rows if row.id not in in_outage]
     if in_outage and len(in_outage) + len(rest) < sum(kinds.values()):  # an outage has filled the list
-        rest = _groups.others(session, now_s, in_outage, most=MAX_LISTED, visible=visible)
-    groups += _groups.alike(rest, Count(kinds) - Count(away=len(in_outage)))
+        rest = problem_groups.others(session, now_s, in_outage, most=MAX_LISTED, visible=visible)
+    groups += problem_groups.alike(rest, Count(kinds) - Count(away=len(in_outage)))
     yield from (_of_group(group, now_s) for group in groups)
     in_group = {site for group in groups for site in group.sites}
     yield from (_of_site(row) for row in rest if row.id not in in_group)
 
 
-def _of_group(group: _groups.Group, now_s: float) -> Problem:
+def _of_group(group: problem_groups.Group, now_s: float) -> Problem:
     shown, unnamed = ", ".join(group.sites[:_MAX_NAMED]), group.size - len(group.sites[:_MAX_NAMED])
     names = f"{shown} and {count(unnamed)} more" if shown and unnamed else shown
     level: Level = "bad" if group.kind in ("away", "failing", "expired") else "warn"
@@ -312,7 +312,7 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
             cause=f"down since {clock(since_s, now_s)}, so no site can connect",
             command="check the log of fl server up",
         )
-    for hang in _hangs.recent(home, now_s) if home else ():
+    for hang in hangs.recent(home, now_s) if home else ():
         times = "" if hang.count == 1 or not hang.is_replaced else f" {plural(hang.count, 'time')}, last"
         command = "check the log of fl server up" if hang.is_replaced else "restart fl server up, if you have not since"
         yield Problem(
@@ -357,7 +357,7 @@ def _of_roster(rosters: Rosters) -> Iterator[Problem]:
         )
 
 
-def _of_expiry(expiry: _expiry.Expiry, now_s: float) -> Problem:
+def _of_expiry(expiry: expiring.Expiry, now_s: float) -> Problem:
     return Problem(
         kind=expiry.kind,
         level="bad" if expiry.is_critical and expiry.ends_s <= now_s else "warn",
@@ -461,7 +461,7 @@ def _sentence(
             continue
         noun = "" if parts else " site" if number == 1 else " sites"
         starts = [problem.since_s or 0.0 for problem in found if problem.kind == kind] or [0.0]
-        began_together = kind in ("away", "failing") and 0 < min(starts) >= max(starts) - _groups.TOGETHER_S
+        began_together = kind in ("away", "failing") and 0 < min(starts) >= max(starts) - problem_groups.TOGETHER_S
         since = f" since {clock(min(starts), now_s)}" if began_together else ""
         parts.append(f"{count(number)}{noun} {one if number == 1 else many}{since}")
     for problem in [item for item in found if item.is_of_run][:3]:

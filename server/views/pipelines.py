@@ -15,8 +15,8 @@ from fl.projects import uploads
 from server.settings.pipeline import kept_values
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun
-from server.views._rows import from_row
 from server.views.page import NotFoundError, Page, Visible, check_limit, number_of
+from server.views.rows import from_row
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.report import costing
 from fl.report.prices import NO_PRICES, Prices
-from server.store import _usage, run_traffic
+from server.store import run_traffic, usage_totals
 from server.store.tables import Counter, RoundReply, Run, Site
 from server.views.page import Visible, find_run, restrict
 
@@ -85,7 +85,7 @@ class UsageRow:
 
 def of_run(session: Session, run: Run, prices: Prices = NO_PRICES) -> Amount:
     """Return a run's resource usage so far."""
-    sums = _usage.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)
+    sums = usage_totals.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)
     trained = session.execute(select(*_totals(sums.group_by(RoundReply.site).subquery()))).one()
     return _amount(trained, run_traffic.down_bytes(session, run), prices)
 
@@ -115,7 +115,7 @@ def usage(
         NotFoundError: If there is no such run, or it is not visible.
     """
     number = find_run(session, run, visible).number if run else None
-    parts = _usage.by_run_and_site(session, run=number, site=site)
+    parts = usage_totals.by_run_and_site(session, run=number, site=site)
     key = {"run": Run.name, "site": parts.c.site, "project": Run.project}[by]
     query = select(*_totals(parts), key.label("name"))
     query = query.join_from(parts, Run, Run.number == parts.c.run).group_by(key)
@@ -134,7 +134,7 @@ def _totals(parts: Subquery) -> list[Any]:
     """Sum the usage of sites in runs. Also count those without any report, and those with unmeasured GPU energy."""
     lacks_energy = (parts.c.gpu_s > 0) & (parts.c.measured < parts.c.trainings)
     return [
-        *(func.sum(parts.c[name]) for name in _usage.COLUMNS),
+        *(func.sum(parts.c[name]) for name in usage_totals.COLUMNS),
         func.count() - func.count(parts.c.wall_s),
         func.sum(case((lacks_energy, 1), else_=0)),
     ]

@@ -25,9 +25,9 @@ from server.api.auth import SAFE_METHODS, CurrentUser, address_of, current_user,
 from server.api.context import context_of
 from server.api.errors import ForbiddenError, SignInError
 from server.settings.access import Role
-from server.views._advice import action_of
+from server.views.advice import action_of
 from server.views.site.condition import span
-from server.web import _text, form_states
+from server.web import form_states, text
 from server.web.drafts import StoredDrafts
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
@@ -148,12 +148,12 @@ def _environment() -> jinja2.Environment:
     environment.filters |= {
         "span": span,
         "milliseconds": lambda value: f"{value:,.{0 if value >= 1 else 1}f} ms",
-        "sentence": _text.sentence,
-        "label": _text.label,
-        "caption": _text.label,
-        "what_to_do": _text.advice,
+        "sentence": text.sentence,
+        "label": text.label,
+        "caption": text.label,
+        "what_to_do": text.advice,
         "action_of": action_of,
-        "remaining_advice": _text.remaining_advice,
+        "remaining_advice": text.remaining_advice,
         "time": human_seconds,
         "pretty": lambda value: json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False),
     }

@@ -26,21 +26,21 @@ from fl.report.summary import RunSummary
 from fl.web.forms import State
 from server.api import run_output
 from server.api.context import Context, context_of
-from server.api.routes import _run_files
+from server.api.routes import run_files
 from server.api.routes.runs import _visible_run
-from server.scheduler._timing import Timing
+from server.scheduler.timing import Timing
 from server.store.database import Session
 from server.store.tables import Run
-from server.views._requests import SiteActivity, newest_round, queued_s
+from server.views.open_requests import SiteActivity, newest_round, queued_s
 from server.views.page import MAX_PAGE_SIZE, Visible, find_run
 from server.views.run import run_results, stage_runs
 from server.views.run import runs as views
-from server.views.run._activity import Activity
+from server.views.run.activity import Activity
 from server.views.run.resume_choices import MAX_SITES
 from server.views.run.rounds import RoundRow, SiteSpans, Span, Timeline, rounds, timeline
 from server.views.run.run_log import readable
 from server.views.usage import of_run
-from server.web import _timeline, form_states
+from server.web import form_states, timeline_parts
 from server.web.forms import OperatorForm
 from server.web.page import authenticate_view, number, redirect_with_message, render
 
@@ -147,7 +147,7 @@ def _round_variables(page: _PageRequest) -> dict[str, Any]:
 def _timeline_variables(page: _PageRequest, shown: Timeline, *, is_current: bool) -> dict[str, Any]:
     activity = page.detail.activity if is_current else None
     if activity:
-        shown = _timeline.with_requests(shown, activity, page.now_s)
+        shown = timeline_parts.with_requests(shown, activity, page.now_s)
     attempts = [attempt for attempt in Timing.of(page.run.summary).attempts if attempt.round == shown.last]
     has_stages = is_masked(page.run.run_file)
     if not (has_stages or any(attempt.abandoned for attempt in attempts)):
@@ -155,7 +155,7 @@ def _timeline_variables(page: _PageRequest, shown: Timeline, *, is_current: bool
     return {
         "timeline": shown,
         "activity": activity,
-        "attempts": [_timeline.attempt_lane(shown, attempt, has_stages=has_stages) for attempt in attempts],
+        "attempts": [timeline_parts.attempt_lane(shown, attempt, has_stages=has_stages) for attempt in attempts],
         "lanes": lanes(shown, shown.to_s, activity=activity),
     }
 
@@ -246,14 +246,14 @@ def show_log(request: Request, name: str, everything: str = "") -> Response:
 @router.get("/runs/{name}/files")
 def _show_files(request: Request, name: str, after: str = "") -> Response:
     current = authenticate_view(request)
-    files = _run_files.list_run_files(request, current, name, MAX_PAGE_SIZE, after)
+    files = run_files.list_run_files(request, current, name, MAX_PAGE_SIZE, after)
     return render(request, "files.html", current, run=_visible_run(request, current, name).name, files=files)
 
 
 @router.get("/runs/{name}/files.zip")
 def _download_files(request: Request, name: str) -> Response:
     """Serve the URL of ``flwr pull``. Unlike the API's route, it sends a browser to the sign-in page."""
-    return _run_files.download_run_archive(request, authenticate_view(request), name)
+    return run_files.download_run_archive(request, authenticate_view(request), name)
 
 
 @router.post("/runs/{name}/resume")
@@ -371,7 +371,7 @@ def lanes(shown: Timeline, now_s: float, *, activity: Activity | None = None) ->
 
 
 def _lane(shown: Timeline, site: SiteSpans, worst: str, current: SiteActivity | None, now_s: float) -> Lane:
-    periods: list[_timeline.Period] = []
+    periods: list[timeline_parts.Period] = []
     for span in site.spans:
         is_evaluated = span.phase == "evaluate" and span.outcome == "landed"
         key = "evaluated" if is_evaluated else KEYS.get(span.outcome, "spare")
@@ -382,14 +382,14 @@ def _lane(shown: Timeline, site: SiteSpans, worst: str, current: SiteActivity | 
             periods.append(("queued", span.from_s, span.from_s + in_queue_s))
     ended = [span for span in site.spans if span.to_s is not None]
     if current and (current.submitted_s or len(ended) < len(site.spans)):
-        periods += _timeline.request_periods(current, now_s)
+        periods += timeline_parts.request_periods(current, now_s)
         words = _describe_spans(ended, now_s)
         activity = current.words
     else:
         words = _describe_spans(site.spans, now_s)
         activity = ""
     size_bytes = sum(span.size_bytes for span in site.spans)
-    return Lane(site.site, worst, _timeline.bars(shown, periods), words, size_bytes, activity=activity)
+    return Lane(site.site, worst, timeline_parts.bars(shown, periods), words, size_bytes, activity=activity)
 
 
 def _describe_spans(spans: Sequence[Span], now_s: float) -> str:

@@ -12,7 +12,7 @@ import pytest
 from fl.config import read_toml
 from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
-from server.commands._settings import review
+from server.commands.settings import review
 from server.journals import read_run_file
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT

@@ -30,13 +30,13 @@ from server.control_plane import process
 from server.gateway import files
 from server.notifications import outbox
 from server.registry import ca, sites
-from server.retention import _uploaded_files, worker
+from server.retention import uploaded_files, worker
 from server.scheduler import rollouts
 from server.settings.access import AccessConfig
 from server.settings.server import AppsConfig, EnrolmentConfig
 from server.store import buckets, pipelines
 from server.store.tables import Base
-from server.views import _expiry
+from server.views import expiring
 from server.views.site import condition
 from tests.support import pages
 
@@ -73,16 +73,16 @@ FIGURES = {
     ],
     "Gateway and API certificates": [f"{ENROLMENT.certificate_days:g} days"],
     "Certificate authority (CA)": [f"{ca.LIFETIME_DAYS:,} days", SHARES[identity.RENEW_AT]],
-    "Roster": [f"{ENROLMENT.roster_days} days", days(_expiry.ROSTER_WARNING_S)],
+    "Roster": [f"{ENROLMENT.roster_days} days", days(expiring.ROSTER_WARNING_S)],
     "Internal certificates": [f"{certificates.VALID_FOR.days / 365.25:g} years"],
-    "Supplied API certificate": [minutes(process.REFRESH_EVERY_S), days(_expiry.WARNING_S)],
-    "Supplied CA files": [days(_expiry.WARNING_S)],
+    "Supplied API certificate": [minutes(process.REFRESH_EVERY_S), days(expiring.WARNING_S)],
+    "Supplied CA files": [days(expiring.WARNING_S)],
     "Access token": [
         f"{users.TOKEN_DAYS:g} days",
         f"{users.MAX_TOKEN_DAYS:g} days",
         days(worker._EXPIRED_TOKEN_KEPT_S),
-        days(_expiry.WARNING_S),
-        days(_expiry.MIN_TOKEN_LIFE_S),
+        days(expiring.WARNING_S),
+        days(expiring.MIN_TOKEN_LIFE_S),
     ],
     "Token of `flwr login`": [
         f"{device_logins.TOKEN_DAYS} days",
@@ -96,7 +96,7 @@ FIGURES = {
     "Join token": [f"{ENROLMENT.token_hours:g} hours"],
     "Recording of a Flower app": [f"{AppsConfig().replay_limit_gib:g} GiB"],
     "Released ONNX files": [f"last {rollouts.KEPT_RELEASES}", hours(rollouts.KEEP_UNUSED_S)],
-    "Uploaded weights, partial uploads": [hours(_uploaded_files.MIN_AGE_S)],
+    "Uploaded weights, partial uploads": [hours(uploaded_files.MIN_AGE_S)],
     "Files and messages in transit": [minutes(files.RETENTION_S)],
     "Pipeline history": [f"{pipelines.HISTORY_LIMIT} executions", days(pipelines.DELETED_HISTORY_S)],
     "Fleet history": [days(max(buckets.RETENTION_S.values()))],
@@ -106,14 +106,14 @@ FIGURES = {
     "Scheduled backups": [
         f"keeps {CHART['backup']['keep']}",
         hours(writing._ABANDONED_AFTER_S),
-        days(_expiry.MIN_BACKUP_AGE_S),
+        days(expiring.MIN_BACKUP_AGE_S),
     ],
     "Rollout state": [mib(supervision.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
     "Converted weights, unpacked bases": [days(user_cache.KEPT_S)],
     "Approval of a study": [
         days(upkeep.STUDY_IN_USE_S),
         days(upkeep.APPROVAL_WARNING_S),
-        days(_expiry.WARNING_S),
+        days(expiring.WARNING_S),
         SHARES[upkeep.APPROVAL_WARNING_SHARE],
     ],
     "Studies and their code": [

@@ -19,7 +19,7 @@ from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer.loop import initial_arrays
-from server import _activity
+from server import activity
 from tests.fl.workflows.test_training import final_model
 from tests.support.egress import entries, findings
 from tests.support.local_pods import LocalPods
@@ -147,7 +147,7 @@ class HeldRun:
         return [list(map(int, (self.folder / f"calls-{site}").read_text().split())) for site in self.sites]
 
     def requests(self, state):
-        return [found for found in _activity.load(self.centre.home.path, time.time()) if found.state == state]
+        return [found for found in activity.load(self.centre.home.path, time.time()) if found.state == state]
 
     def await_working(self, number, sites=None, *, is_resumed=False):
         def is_working():

@@ -14,7 +14,7 @@ from fl import cli
 from fl.errors import StorageError
 from fl.link.token import decode
 from fl.secagg.roster import iso
-from server.commands import _invitation
+from server.commands import invitation
 from server.home import Home
 from server.registry.registrar import Registrar
 from tests.helm.test_commands import LINE
@@ -249,7 +249,7 @@ def test_a_full_disk_leaves_no_partial_invitation(invite, monkeypatch):
     def refuse(*_, **__):
         raise StorageError("the disk is full")
 
-    monkeypatch.setattr(_invitation, "write_atomic", refuse)
+    monkeypatch.setattr(invitation, "write_atomic", refuse)
     assert "fl server site rejoin" in invite("a --cluster k3s", fails=True).err
     assert os.listdir() == ["images.yaml"]
 

@@ -17,7 +17,7 @@ from fl.secagg.roster import iso, parse_roster, sign_roster
 from fl.secagg.storage import read_identity
 from server.client import Client
 from server.control_plane import process
-from server.gateway._clocks import Clocks
+from server.gateway.clocks import Clocks
 from server.notifications.notifier import CONDITIONS_EVERY_S, Notifier
 from server.registry import presence, registrar
 from server.registry.roster import AUTHORITY_KEY

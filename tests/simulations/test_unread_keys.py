@@ -7,7 +7,7 @@ from fl import cli
 from fl.errors import ConfigError
 from fl.journal.event_log import load_config
 from fl.report.evidence import methods
-from server.commands.run._sweep import plan
+from server.commands.run.sweep import plan
 
 SCRIPT = """
 import numpy as np

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from fl.errors import ConfigError
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
-from server.store import _erased
+from server.store import erased_mark
 from server.views.model import models as views
 from server.views.model.model_card import ModelCard, card
 from server.views.page import MAX_PAGE_SIZE, NotFoundError, Page
@@ -77,7 +77,7 @@ def show_card(request: Request, current: Viewer, reference: Reference, project: 
 def download_model(request: Request, current: Viewer, reference: Reference, project: Project = "") -> ModelFile:
     """Download a model as safetensors, which the audit log records; the `ETag` is its digest."""
     found = _model(request, current, reference, project)
-    _erased.refuse(found.number, found.erased, error=NotFoundError)
+    erased_mark.refuse(found.number, found.erased, error=NotFoundError)
     path = Path(found.path)
     if not path.is_file():
         raise NotFoundError(

@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from server.api.auth import Operator, Viewer
 from server.api.context import context_of
-from server.api.routes._requests import target_project
+from server.api.routes.requests import target_project
 from server.api.routes.runs import After, Limit
 from server.settings.pipeline import MAX_PIPELINES, MAX_SOURCE
 from server.views import pipelines as views

@@ -15,12 +15,12 @@ from fl.errors import InputError
 from fl.protocol.tags import Tag, with_tag
 from fl.serving import signing
 from fl.serving.release import MAX_MODEL_BYTES, MAX_NUMBER, SignedRelease
-from server.actions._artifact_parts import receive_part
+from server.actions.artifact_parts import receive_part
 from server.actions.releases import MAX_SOAK_S
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
-from server.api.routes._requests import BINARY_BODY, body_of
 from server.api.routes.models import AliasName, Project
+from server.api.routes.requests import BINARY_BODY, body_of
 from server.views.model import releases as views
 from server.views.page import NotFoundError
 

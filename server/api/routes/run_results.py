@@ -9,7 +9,7 @@ from server.api.auth import Viewer
 from server.api.context import context_of
 from server.api.routes.runs import Name, _visible_run
 from server.views.page import find_run
-from server.views.run import _journal
+from server.views.run import journal
 from server.views.run import run_results as views
 
 router = APIRouter(tags=["runs"])
@@ -22,9 +22,9 @@ def show_breakdown(request: Request, current: Viewer, name: Name) -> Breakdown:
 
 
 @router.get("/runs/{name}/journal")
-def _show_journal(request: Request, current: Viewer, name: Name) -> _journal.JournalCopy:
+def _show_journal(request: Request, current: Viewer, name: Name) -> journal.JournalCopy:
     """Get the configuration and the events of a run file's journal, from which reports are made. It has no model."""
-    return _journal.copy_of(context_of(request).home, _visible_run(request, current, name))
+    return journal.copy_of(context_of(request).home, _visible_run(request, current, name))
 
 
 @router.get("/runs/{name}/result")

@@ -23,7 +23,7 @@ from server.api.context import context_of
 from server.api.errors import ForbiddenError
 from server.api.idempotency import KeyField, KeyHeader, submit_once
 from server.scheduler.states import ACTIVE
-from server.settings._submission import Submission
+from server.settings.submission import Submission
 from server.store.tables import Run
 from server.views import usage as usages
 from server.views.page import MAX_PAGE_SIZE, NotFoundError, Page, find_run

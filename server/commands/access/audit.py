@@ -14,7 +14,7 @@ from fl.commands.options import AsJson
 from fl.commands.output import print_rows
 from fl.errors import StorageError
 from fl.system.text import counted
-from server.commands._options import Centre, ConnectedGroup
+from server.commands.options import Centre, ConnectedGroup
 
 if TYPE_CHECKING:
     from server.store import Store

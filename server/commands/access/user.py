@@ -16,8 +16,8 @@ from fl.commands.output import print_rows
 from fl.config import unknown
 from fl.errors import StorageError
 from fl.system.files import write_atomic
-from server.commands._options import Centre, ConnectedGroup, TokenOut
 from server.commands.access.created_tokens import show_created
+from server.commands.options import Centre, ConnectedGroup, TokenOut
 
 if TYPE_CHECKING:
     from fl.config.remembered_login import Login
@@ -217,7 +217,7 @@ def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:
 
 
 def _login_template(centre: Centre) -> Login:
-    from server.commands.access._login import template
+    from server.commands.access.login import template
 
     return template(centre)
 

@@ -22,11 +22,11 @@ from fl.secagg.roster import iso
 from fl.secagg.storage import read_public_key
 from fl.system.files.disk import size_bytes
 from fl.system.text import counted
-from server.commands._options import Centre, administers
-from server.commands._options import HomeOption as HomeOption
-from server.commands.access import _login
+from server.commands.access import login
 from server.commands.centre.recovery import as_facts, print_confirmed_rollback, print_erasures, print_rollback
 from server.commands.local_actions import open_actions, operator
+from server.commands.options import Centre, administers
+from server.commands.options import HomeOption as HomeOption
 from server.home import choose
 from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar, init_home
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from server.backup import Journals
 
 app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
-app.command()(_login.login)
-app.command()(_login.logout)
-app.command()(_login.whoami)
+app.command()(login.login)
+app.command()(login.logout)
+app.command()(login.whoami)
 _notify = typer.Typer(help="List or test the notification recipients.", no_args_is_help=True)
 app.add_typer(_notify, name="notify")
 
@@ -318,10 +318,10 @@ def _revocations(
     Prints a shell script for the release that restores the backup. Run it once the restored centre has started: it
     repeats the revocations, and then confirms the restore.
     """
-    from server.actions import _revocations
+    from server.actions import revocations
 
     with contextlib.closing(Registrar(choose(home))) as centre:
-        found = _revocations.since(file, centre)
+        found = revocations.since(file, centre)
     if as_json:
         console.print_json(dataclasses.asdict(found))
     else:

@@ -40,9 +40,9 @@ def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
     Needs Linux.
     """
     portable.require_linux("fl server up")
-    from server._revision import REVISION, revision_lock
     from server.processes import supervisor
-    from server.processes._standby import Standby
+    from server.processes.standby import Standby
+    from server.revision import REVISION, revision_lock
     from server.settings.control_plane import ControlPlaneConfig
 
     if log not in LOGS:

@@ -12,22 +12,22 @@ from fl.commands.options import AsJson
 from fl.commands.output import print_result, print_rows
 from fl.errors import ConfigError
 from fl.system.files.file_errors import writing
-from server.commands import _completion, retention
-from server.commands._options import Centre, ConnectedGroup, UsedDataset, UsedSite
+from server.commands import completion, retention
 from server.commands.connect import Dataset, Purpose, Sites
-from server.commands.model import _erasure, model_export, model_predict, model_release, model_serve, model_status
+from server.commands.model import erasure, model_export, model_predict, model_release, model_serve, model_status
+from server.commands.options import Centre, ConnectedGroup, UsedDataset, UsedSite
 
 app = ConnectedGroup(help="Evaluate, promote, export, serve and release models.", no_args_is_help=True)
 
 Reference = Annotated[
-    str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.", autocompletion=_completion.models)
+    str, typer.Argument(metavar="MODEL", help="A model's number, or an alias.", autocompletion=completion.models)
 ]
 AnyModel = Annotated[
     str,
     typer.Argument(
         metavar="MODEL",
         help="A model's number, an alias, or a checkpoint: RUN@ROUND.",
-        autocompletion=_completion.models,
+        autocompletion=completion.models,
     ),
 ]
 Masked = Annotated[
@@ -43,7 +43,7 @@ QueryProject = Annotated[
     str | None, typer.Option("--project", help="The project of the query and of aliases. [dim]default: the model's[/]")
 ]
 Alias = Annotated[
-    str, typer.Argument(metavar="NAME", help="The alias, such as production.", autocompletion=_completion.aliases)
+    str, typer.Argument(metavar="NAME", help="The alias, such as production.", autocompletion=completion.aliases)
 ]
 
 
@@ -68,7 +68,7 @@ def list_models(
             if run or project:
                 selected = {model.number for model in client.models(**given(run=run, project=project))}
                 derived = tuple(entry for entry in derived if entry.model.number in selected)
-            _erasure.print_derived(derived, limit=limit, as_json=as_json)
+            erasure.print_derived(derived, limit=limit, as_json=as_json)
             return
         found = client.models(limit=limit, **given(run=run, project=project))
         if run and not found and not as_json:
@@ -278,4 +278,4 @@ app.command()(model_release.withdraw)
 app.command("continue")(model_release.continue_rollout)
 app.command()(model_serve.serve)
 app.command("delete")(retention.delete_models)
-app.command()(_erasure.erase)
+app.command()(erasure.erase)

@@ -14,8 +14,8 @@ from fl import console
 from fl.commands.options import AsJson
 from fl.errors import ConfigError, StorageError
 from fl.system.files.file_errors import writing
-from server.commands import _completion
-from server.commands._options import Centre, connected
+from server.commands import completion
+from server.commands.options import Centre, connected
 
 if TYPE_CHECKING:
     from fl.tasks.export.export_file import Exported
@@ -43,7 +43,7 @@ def export(
         typer.Argument(
             metavar="SOURCE",
             help="A model's number or alias, or the journal of a run or simulation.",
-            autocompletion=_completion.models,
+            autocompletion=completion.models,
         ),
     ],
     out: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="Output file.")],

@@ -17,7 +17,7 @@ from fl.errors import AliasMovedError, ConfigError, RefusedError
 from fl.runfile import RunConfig
 from server.commands import data_client
 from server.commands.model import model_client
-from server.gates import _preflight
+from server.gates import preflight
 from server.gates import verdicts as gate_verdicts
 from server.gates.plan import plan, wanted_masking
 from server.gates.queries import DEFAULT_SCOPE, Scope, TrainedModel, masking_of
@@ -79,7 +79,7 @@ def _warn_before_queries(
         config = dataclasses.replace(config, secagg=masking_of(config, secagg=is_masked))
         data = client.model_card(str(model.row.number)).data
         sites, examples = len(data.sites), data.examples
-    for warning in _preflight.warnings(gate, config, sites=sites, examples=examples, compares=compares):
+    for warning in preflight.warnings(gate, config, sites=sites, examples=examples, compares=compares):
         console.warn(warning)
 
 

@@ -13,16 +13,16 @@ from fl.commands.options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import read_secret, write_atomic
-from server.commands import _completion
-from server.commands._options import Centre, connected
+from server.commands import completion
 from server.commands.model.model_export import Base, Code, TaskFile
+from server.commands.options import Centre, connected
 
 DEFAULT_SOAK = "1h"
 UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 MAX_DURATION_S = 365 * 86_400
 
 Alias = Annotated[
-    str, typer.Argument(metavar="ALIAS", help="The alias, such as production.", autocompletion=_completion.aliases)
+    str, typer.Argument(metavar="ALIAS", help="The alias, such as production.", autocompletion=completion.aliases)
 ]
 Project = Annotated[
     str | None, typer.Option("--project", help="The alias's project; needed if several of yours have the alias.")

@@ -10,7 +10,7 @@ import typer
 from fl import console
 from fl.commands.options import AsJson
 from fl.errors import BusyError, SitesError
-from server.commands._options import Centre, connected
+from server.commands.options import Centre, connected
 
 if TYPE_CHECKING:
     from server.views.model.releases import Serving

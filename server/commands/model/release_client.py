@@ -217,7 +217,7 @@ def report_rollback(client: Client, before: Sequence[ReleaseRow], model: ModelRo
 
 def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
     """Print which releases were withdrawn, and what the sites do."""
-    from server.views.model import _convergence
+    from server.views.model import convergence
 
     versions = ", ".join(f"v{number}" for number in numbers)
     console.say(f"withdrew {serving.alias} {versions}; sites return to the version they retained")
@@ -231,10 +231,10 @@ def report_withdrawal(numbers: Collection[int], serving: Serving) -> None:
         console.warn("the sites return to the earlier schema at once, which breaks the clients that use the new one")
     if offline := [site.site for site in affected if site.is_stale]:
         console.warn(f"offline, and serving it until the next connection: {join_names(offline)}")
-    if stranded := [site for site in serving.sites if _convergence.is_stranded(serving, site)]:
+    if stranded := [site for site in serving.sites if convergence.is_stranded(serving, site)]:
         console.warn(
             f"{join_names([site.site for site in stranded])} cannot go back to a lower version that is not retained; "
-            f"release it under a new number: {' && '.join(_convergence.new_releases(serving, stranded))}"
+            f"release it under a new number: {' && '.join(convergence.new_releases(serving, stranded))}"
         )
 
 

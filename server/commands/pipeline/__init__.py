@@ -11,9 +11,9 @@ from fl import console
 from fl.commands.options import AsJson
 from fl.config import names
 from fl.errors import ConfigError
-from server.commands._options import Centre, ConnectedGroup
 from server.commands.model.model_export import Base, Code
 from server.commands.model.model_release import PasswordFile, read_password
+from server.commands.options import Centre, ConnectedGroup
 
 app = ConnectedGroup(help="Retrain, gate and promote models on a schedule.", no_args_is_help=True)
 
@@ -48,7 +48,7 @@ def apply(
 
     If any file is invalid, nothing is applied. You become the author of the pipelines: they run with your permissions.
     """
-    from server.commands import _weights
+    from server.commands import weights
     from server.commands.pipeline import pipeline_client, pipeline_files
 
     found = pipeline_files.read(path)
@@ -62,7 +62,7 @@ def apply(
         dry_run = dry_run or bool(found.problems)  # still collects the errors that only the centre can find
         for definition in found.definitions.values():
             if definition.get("run"):
-                definition["run"] = _weights.with_uploads(client, definition["run"], project=project, dry_run=dry_run)
+                definition["run"] = weights.with_uploads(client, definition["run"], project=project, dry_run=dry_run)
         applied = client.apply_pipelines(
             found.definitions,
             project=project,

@@ -23,7 +23,7 @@ from fl.system.files.file_errors import reading
 from fl.tasks import registry
 from fl.tasks.registry.naming import check_source
 from fl.tasks.weights.sent_base.local import with_source
-from server.commands._code import report
+from server.checks.project import report
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json
 

@@ -22,14 +22,14 @@ from fl.config.overrides import parse_overrides
 from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
-from server.commands import _completion, retention
-from server.commands._options import Centre, ConnectedGroup, Labels, UsedDataset, UsedSite
+from server.commands import completion, retention
 from server.commands.connect import Dataset, Project, Purpose, choose_home
-from server.commands.run import _sweep, offline, run_forecast
+from server.commands.options import Centre, ConnectedGroup, Labels, UsedDataset, UsedSite
+from server.commands.run import offline, run_forecast, sweep
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.commands._journal_runs import JournalRuns
+    from server.commands.journal_runs import JournalRuns
 
 app = ConnectedGroup(help="Submit, follow, list, compare, control and delete runs.", no_args_is_help=True)
 
@@ -39,7 +39,7 @@ FEDERATION = "@none/default"
 Reference = Annotated[
     str,
     typer.Argument(
-        metavar="RUN", help="Name of a run, its journal, or its Flower run id.", autocompletion=_completion.runs
+        metavar="RUN", help="Name of a run, its journal, or its Flower run id.", autocompletion=completion.runs
     ),
 ]
 Follow = Annotated[bool, typer.Option("--follow/--detach", help="Whether to wait until the run ends.")]
@@ -103,7 +103,7 @@ def start(
         )
     from fl.runfile import RunConfig, raw_tables
     from server import journals
-    from server.commands import _settings
+    from server.commands import settings
     from server.commands.run import run_client
 
     # Validate before connecting.
@@ -113,7 +113,7 @@ def start(
         loaded = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or []))
         config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
         config = journals.with_study(config, dataset, purpose)
-        printed = _settings.review(loaded, file)
+        printed = settings.review(loaded, file)
     else:
         options += overrides or []
     parse_overrides(options)
@@ -155,7 +155,7 @@ def check(
 @app.command()
 def resume(
     reference: Annotated[
-        str, typer.Argument(metavar="RUN", help="The run's name, or its journal.", autocompletion=_completion.runs)
+        str, typer.Argument(metavar="RUN", help="The run's name, or its journal.", autocompletion=completion.runs)
     ],
     follow: Follow = True,
     centre: Centre = Centre(),
@@ -358,11 +358,11 @@ def log(
 @app.command("files")
 def list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List the files that a Flower app's ServerApp wrote."""
-    from server.commands.run import _files
+    from server.commands.run import files
 
     offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
-        _files.list_files(client, Path(reference).name, as_json=as_json)
+        files.list_files(client, Path(reference).name, as_json=as_json)
 
 
 @app.command("download")
@@ -379,18 +379,18 @@ def download_files(
     as_json: AsJson = False,
 ) -> None:
     """Download the files that a Flower app's ServerApp wrote."""
-    from server.commands.run import _files
+    from server.commands.run import files
 
     offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
-        _files.download(client, Path(reference).name, paths or [], out, force=force, as_json=as_json)
+        files.download(client, Path(reference).name, paths or [], out, force=force, as_json=as_json)
 
 
 @app.command()
 def compare(
     references: Annotated[
         list[str],
-        typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.", autocompletion=_completion.runs),
+        typer.Argument(metavar="RUN RUN …", help="Two to ten runs or journals.", autocompletion=completion.runs),
     ],
     centre: Centre = Centre(),
     as_json: AsJson = False,
@@ -415,7 +415,7 @@ class Target(enum.StrEnum):
 def export(
     references: Annotated[
         list[str],
-        typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.", autocompletion=_completion.runs),
+        typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.", autocompletion=completion.runs),
     ],
     to: Annotated[Target, typer.Option("--format", help="Export format.")],
     out: Annotated[
@@ -459,7 +459,7 @@ def export(
 def _reader(references: list[str], centre: Centre) -> Iterator[tuple[Client | JournalRuns, list[str]]]:
     """Yield the source of some runs, and their names in it: the centre, unless a run is given as a journal."""
     if any(offline._is_journal(reference) or "/" in reference for reference in references):
-        from server.commands._journal_runs import opened
+        from server.commands.journal_runs import opened
 
         with opened(references, centre.journals) as runs:
             yield runs, runs.names
@@ -469,7 +469,7 @@ def _reader(references: list[str], centre: Centre) -> Iterator[tuple[Client | Jo
 
 
 app.command()(run_forecast.forecast)
-app.command()(_sweep.sweep)
+app.command()(sweep.sweep)
 app.command()(run_forecast.backtest)
 app.command("delete")(retention.delete_runs)
 app.command()(retention.retention)

@@ -21,7 +21,7 @@ from server.views.run.runs import flatten
 
 if TYPE_CHECKING:
     from server.client import Client
-    from server.commands._journal_runs import JournalRuns
+    from server.commands.journal_runs import JournalRuns
     from server.views.run.rounds import RoundRow
     from server.views.run.runs import RunDetail
 

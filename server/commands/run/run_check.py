@@ -17,9 +17,9 @@ from fl.runfile import RunConfig, options, raw_tables
 from fl.tasks import registry
 from fl.tasks.registry.naming import check_deployable
 from server import journals
-from server.commands import _weights
-from server.commands._code import report
-from server.commands._settings import review
+from server.checks.project import report
+from server.commands import weights
+from server.commands.settings import review
 from server.flower import fab
 
 
@@ -37,7 +37,7 @@ def check(what: Path, *, as_json: bool, overrides: Sequence[str] = (), data: Pat
     config = _run_file(what, overrides)
     facts = {"task": config.task["name"], "strategy": config.strategy["name"], "rounds": config.run.rounds}
     if data:
-        from server.commands._rehearsal.run import rehearse  # imports the readers of data
+        from server.checks.rehearsal.run import rehearse  # imports the readers of data
 
         rehearsal = rehearse(config, what.resolve().parent, data)
         rehearsal.show()
@@ -59,7 +59,7 @@ def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
             check_deployable(registry.create(name, options(config.task), search_path=base_dir))
         report.check(config.task, files, base_dir)
         report.list_contents(files)
-    _weights.check(config, base_dir)
+    weights.check(config, base_dir)
     review(loaded, path, explains_defaults=True)
     return config
 

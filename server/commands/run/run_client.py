@@ -27,16 +27,16 @@ from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary
 from fl.tasks.registry.naming import check_module
-from server.commands import _weights, progress, query_result
-from server.commands.run import _activity, first_round, run_tables
+from server.commands import progress, query_result, weights
+from server.commands.run import activity, first_round, run_tables
 from server.scheduler.states import FINISHED
 from server.views.run.run_log import readable
 
 if TYPE_CHECKING:
     from fl.runfile import RunConfig
     from server.client import Client, RunState
-    from server.client._parameters import AppFields
-    from server.commands._journal_runs import JournalRuns
+    from server.client.parameters import AppFields
+    from server.commands.journal_runs import JournalRuns
     from server.views.run.rounds import RoundRow
     from server.views.run.runs import RunRow
     from server.views.usage import Amount
@@ -76,7 +76,7 @@ def start(client: Client, file: Path, config: RunConfig, *, submission: AppField
     labels = submission.get("sites") or {}
     code = task_code(client, config, file.resolve().parent)
     first_round.announce(client, config, labels, start_s=submission.get("start_s", 0.0))
-    tables = _weights.with_uploads(client, config.to_dict(), project=submission.get("project"))
+    tables = weights.with_uploads(client, config.to_dict(), project=submission.get("project"))
     name = client.start_run(config=tables, **submission, **code)
     _report_submission(name, submission.get("idempotency_key"))
     if warning := scaling_warning(config.to_dict()):
@@ -97,7 +97,7 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
     fields: dict[str, Any] = {"beside": str(directory)} if is_local else {}
     if ":" not in task:
         return fields
-    from server.commands._code import report
+    from server.checks.project import report
 
     check_module(task, directory, code=config.code)
     files = plugins.module_files(task, directory, code=config.code)
@@ -286,7 +286,7 @@ def show(
     source = files or _download_command(client, run.row, journals)
     console.print_table(["", ""], run_tables.overview(run, summary, journals and journals / run.row.name, source))
     if run.activity:
-        console.print_table(["site", "activity (times in UTC)"], _activity.rows(run.activity), prose=True)
+        console.print_table(["site", "activity (times in UTC)"], activity.rows(run.activity), prose=True)
     if answer:  # it includes the warnings
         query_result.show(answer)
         return
@@ -436,7 +436,7 @@ class _Progress:
         self._printed = set(printed)
         self._warnings, self._summary = NewWarnings(), RunSummary()
         self._sums_printed_at = float("-inf")
-        self._activity = _activity.Follower()
+        self._activity = activity.Follower()
 
     def fetch(self) -> RunRow:
         """Return the run's current row, and update its summary."""

@@ -16,8 +16,8 @@ from fl.report.costing import describe as describe_cost
 from fl.report.formatting import energy, seconds, size
 from fl.system.files import check_exists
 from fl.system.text import counted
-from server.commands._options import Centre, Labels, connected
 from server.commands.connect import Dataset, Project
+from server.commands.options import Centre, Labels, connected
 
 if TYPE_CHECKING:
     from server.views.forecast.result import Backtest, Estimate, Forecast, LimitingSite

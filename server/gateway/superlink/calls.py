@@ -28,11 +28,11 @@ from fl.link import link_pb2 as link
 from fl.protocol.study import Study
 from server.gateway import store_access
 from server.gateway.counters import Counters
-from server.gateway.direct.router import Router
 from server.gateway.files import Files
 from server.gateway.leases import Leases
 from server.gateway.nodes import Node, Nodes, NotReadyError
 from server.gateway.notices import Notices
+from server.gateway.routing.router import Router
 from server.gateway.superlink.downloads import Downloads
 from server.gateway.superlink.fleet_client import FleetClient, check_signature
 from server.settings.gateway import GatewayConfig

@@ -30,7 +30,7 @@ from fl.report.summary import summarise
 from fl.system.files import sync_directory
 from fl.system.files.file_errors import writing
 from fl.system.files.partial_files import remove_abandoned
-from server import _submitting, run_logs
+from server import run_logs, submitting
 from server.home import Home
 from server.scheduler import model_cards
 from server.scheduler.states import ACTIVE, DELETED
@@ -163,11 +163,11 @@ def _mark_killed_submissions(store: Store, home: Home) -> bool:
         known = set(session.scalars(select(Run.name)))
     with writing(home.runs):
         for directory in sorted(home.runs.glob("*/")):
-            if directory.name in known or directory.is_symlink() or not _submitting.RUN_NAME.fullmatch(directory.name):
+            if directory.name in known or directory.is_symlink() or not submitting.RUN_NAME.fullmatch(directory.name):
                 continue
             # Any other content may be a damaged journal.
             if all(_BEFORE_FIRST_EVENT.fullmatch(str(path.relative_to(directory))) for path in directory.rglob("*")):
-                _submitting.mark(directory)
+                submitting.mark(directory)
                 sync_directory(directory)
     return True
 

@@ -16,7 +16,7 @@ from fl.journal import stored_paths
 from fl.journal.state import RunState
 from fl.privacy.guarantee import Guarantee
 from server.home import Home
-from server.store import _ancestry
+from server.store import model_parents
 from server.store.tables import Metric, Model, Run
 
 
@@ -40,7 +40,7 @@ def _of_round(session: Session, home: Home, run: Run, number: int) -> Guarantee 
     generations = []
     while run.run_file.get("privacy") and (epsilon := _spent(session, run, number)) is not None:
         generations.append((run, epsilon))
-        parents = _ancestry.parents_of(session, run)
+        parents = model_parents.parents_of(session, run)
         if not parents:
             return _composed(generations, ancestry.at_start(stored_paths.expand(run.run_file, home.root)))
         run, number = parents[0].run, parents[0].round

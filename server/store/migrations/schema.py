@@ -16,7 +16,7 @@ import sqlalchemy as sa
 
 from fl.errors import BusyError, StorageError
 from fl.system.files import Lock, storage_error, sync_directory
-from server._revision import REVISION, revision_lock
+from server.revision import REVISION, revision_lock
 from server.store.backends import Backend, SqliteFile, options, translated_errors
 
 log = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """The store's schema, one module per subject. Each change needs a migration; a test checks that both agree."""
 
-from server.store.tables import _totals, _usage  # noqa: F401 (they add their tables to the schema)
+from server.store.tables import totals, usage  # noqa: F401 (they add their tables to the schema)
 from server.store.tables.audit import Audit
 from server.store.tables.backfills import Backfill
 from server.store.tables.base import Base

@@ -26,7 +26,7 @@ class Model(Base):
     created_s: Mapped[float]
     provenance: Mapped[str] = mapped_column(Text, default="", server_default="")
     """The training sites, example counts and classes, as JSON; see ``server.scheduler.model_cards``. An erased
-    model also has the mark of ``server.store._erased``."""
+    model also has the mark of ``server.store.erased_mark``."""
     parent_run: Mapped[int | None]
     """With ``parent_round``, the origin of the run's initial model, which need not be a registered model."""
     parent_round: Mapped[int | None]

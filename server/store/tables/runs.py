@@ -17,9 +17,9 @@ from sqlalchemy.orm import Mapped, mapped_column, validates
 from fl.config.run_kinds import APP, RunKind, kind_of
 from fl.journal import upgrade
 from fl.system.files import state_directory
-from server.store._values import storable_text
-from server.store.tables._conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
 from server.store.tables.base import Base
+from server.store.tables.conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
+from server.store.values import storable_text
 
 OUTSTANDING = text("outcome = 'asked'")
 """Selects the outstanding requests, a small fraction of all rows; used for a partial index."""

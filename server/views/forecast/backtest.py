@@ -9,9 +9,9 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from server.store.tables import Run
-from server.views._rows import from_row
 from server.views.forecast.result import Backtest, ForecastOutcome, parse_stored
 from server.views.page import Visible, restrict
+from server.views.rows import from_row
 
 
 def backtest(

@@ -20,10 +20,9 @@ from fl.errors import ConfigError
 from fl.privacy.guarantee import Guarantee
 from server.home import Home
 from server.scheduler.states import DELETED
-from server.store import _erased
+from server.store import erased_mark
 from server.store.tables import AccessToken, Alias, Audit, Metric, MetricSummary, Model, Run, User
-from server.views._rows import from_row
-from server.views.model import _files
+from server.views.model import files
 from server.views.page import (
     NotFoundError,
     Page,
@@ -34,6 +33,7 @@ from server.views.page import (
     number_of,
     restrict_projects,
 )
+from server.views.rows import from_row
 
 _MODELS = select(
     Model.__table__,
@@ -111,7 +111,7 @@ class ModelRow:
     app: AppLineage | None = None
     """Set if a Flower app trained the model."""
     is_run_deleted: bool = False
-    erased: _erased.Erased | None = None
+    erased: erased_mark.Erased | None = None
     """Set if an admin has erased the weights. No file is at ``path`` then."""
     guarantee: Guarantee | None = None
     """The differential privacy of the model with its ancestors, if a run file with `[privacy]` has trained it."""
@@ -210,7 +210,7 @@ def model_file(home: Home, model: Model, run: str) -> Path:
 
     The path is derived, not stored, because the state directory may be moved.
     """
-    return _files.find(home, model.number, run, model.round).resolve()
+    return files.find(home, model.number, run, model.round).resolve()
 
 
 def models(
@@ -457,14 +457,14 @@ def _rows(session: Session, home: Home, found: Sequence[Row[*tuple[Any, ...]]]) 
                 points[number].append((place, name, value))
     rows = []
     for number, stored in by_number.items():
-        file = _files.describe(_files.find(home, number, stored.name, stored.round))
+        file = files.describe(files.find(home, number, stored.name, stored.round))
         rows.append(_row(stored, file, aliases_by_model.get(number, ()), *points[number]))
     return tuple(rows)
 
 
 @functools.lru_cache(maxsize=256)
 def _row(
-    stored: Any, file: _files.FileFacts, names: tuple[str, ...], *points: tuple[str, str, float | None]
+    stored: Any, file: files.FileFacts, names: tuple[str, ...], *points: tuple[str, str, float | None]
 ) -> ModelRow:
     metrics: dict[str, dict[str, float]] = {}
     for place, name, value in points:
@@ -486,7 +486,7 @@ def _row(
         metrics=metrics,
         app=_app_lineage(stored.title, json.loads(stored.app_summary or "{}")) if is_app else None,
         is_run_deleted=stored.state == DELETED,
-        erased=_erased.read(stored.provenance),
+        erased=erased_mark.read(stored.provenance),
         guarantee=guarantee,
     )
 

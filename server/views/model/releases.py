@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 from fl.serving.release import Limits
 from server.store import releases
 from server.store.tables import Rollout, Served, Site
-from server.views._rows import from_row
 from server.views.model.models import find_alias
 from server.views.page import NotFoundError, Visible
+from server.views.rows import from_row
 
 State = Literal["canary", "waiting", "rolling_out", "completed", "halted", "withdrawn", "superseded"]
 MAX_RELEASES = 20

@@ -17,8 +17,8 @@ from fl.serving.release import DEFAULT_PROJECT
 from fl.system.formatting import join_names
 from fl.system.text import counted
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
-from server.views._advice import advise
-from server.views.model import _convergence
+from server.views.advice import advise
+from server.views.model import convergence
 from server.views.model.releases import ReleaseRow, Serving, ServingSite
 from server.views.site.condition import Level, clock
 
@@ -121,14 +121,14 @@ def site_problems(serving: Serving, site: ServingSite) -> tuple[SiteProblem, ...
     """
     ended = {release.number for release in serving.releases if release.state in ENDED}
     is_assigned = 0 < site.assigned <= site.latest and site.latest not in ended
-    has_failed, is_stranded = site.state in SITE_FAILURES and is_assigned, _convergence.is_stranded(serving, site)
+    has_failed, is_stranded = site.state in SITE_FAILURES and is_assigned, convergence.is_stranded(serving, site)
     checks: dict[SiteProblem, bool] = {
         "failed": has_failed and not is_stranded,
         "withdrawn": site.active in ended,
         "drift": bool(site.drift) and not site.is_stale,
         "warning": site.state == "active" and bool(site.reason) and not is_stranded,
         "stranded": is_stranded,
-        "behind": not (has_failed or is_stranded or site.active in ended) and _convergence.is_behind(serving, site),
+        "behind": not (has_failed or is_stranded or site.active in ended) and convergence.is_behind(serving, site),
     }
     return tuple(name for name, applies in checks.items() if applies)
 
@@ -238,11 +238,11 @@ def _fixes(serving: Serving) -> Iterator[str]:
     """Yield what to do for the sites that do not serve the intended model."""
     found = [(site, site_problems(serving, site)) for site in serving.sites]
     stranded = [site for site, names in found if "stranded" in names]
-    for line in _convergence.new_releases(serving, stranded):
+    for line in convergence.new_releases(serving, stranded):
         yield f"a new release is needed at {_names(stranded)}: {line}"
     if failed := [site for site, names in found if "failed" in names]:
-        option = _convergence.retry_option(site.reason for site in failed)
-        for line in _convergence.new_releases(serving, failed, option):
+        option = convergence.retry_option(site.reason for site in failed)
+        for line in convergence.new_releases(serving, failed, option):
             yield f"to try again at {_names(failed)}: {line}"
     waiting: dict[str, list[ServingSite]] = defaultdict(list)
     for site in (site for site, names in found if {"behind", "withdrawn"} & set(names)):
@@ -254,27 +254,27 @@ def _fixes(serving: Serving) -> Iterator[str]:
         elif has_tag(site.reason, Tag.SCHEMA_UNACCEPTED):
             fix = f"the owner runs fl site model accept {serving.alias}"
         elif has_tag(site.reason, Tag.NO_ARTIFACT):
-            fix = f"upload the file again: {next(_convergence.new_releases(serving, [site]))}"
+            fix = f"upload the file again: {next(convergence.new_releases(serving, [site]))}"
         waiting[fix].append(site)
     yield from (f"at {_names(sites)}, {fix}" for fix, sites in waiting.items())
 
 
 def _stranded_problem(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
     """This one can exist without any release, after a backup from before the first was restored."""
-    if sites := [site for site in serving.sites if _convergence.is_stranded(serving, site)]:
+    if sites := [site for site in serving.sites if convergence.is_stranded(serving, site)]:
         yield ReleaseProblem(
             kind="release_stranded",
             level="bad",
             since_s=max((release.changed_s for release in serving.releases), default=now_s),
             count=len(sites),
             cause=f"needs a new release at {_names(sites)}: {_describe_stranded(serving, sites[0])}",
-            command=" && ".join(_convergence.new_releases(serving, sites)),
+            command=" && ".join(convergence.new_releases(serving, sites)),
         )
 
 
 def _describe_stranded(serving: Serving, site: ServingSite) -> str:
-    remaining = _convergence.remaining_version(serving, site)
-    if remaining and not _convergence.release_of(serving, remaining):
+    remaining = convergence.remaining_version(serving, site)
+    if remaining and not convergence.release_of(serving, remaining):
         return f"v{remaining} is unknown to the centre, as after a restore"
     if site.latest == site.assigned:
         return f"v{site.assigned} was withdrawn at the site, which never installs it again"

@@ -17,8 +17,8 @@ from fl.report.facts.outcomes import unanswered_outcome
 from fl.system.text import counted
 from server.scheduler.states import FINISHED
 from server.store.tables import Metric, Round, RoundReply
-from server.views._rows import from_row
 from server.views.page import Page, Visible, check_limit, find_run, number_of
+from server.views.rows import from_row
 
 MAX_REPLIES = 20_000
 """Maximum number of replies in a timeline; older rounds are dropped to stay within it."""

@@ -18,7 +18,7 @@ from fl.report.formatting import plural, progress
 from fl.report.summary import RunSummary
 from server.registry.roster import SIGN_COMMAND
 from server.store.tables import Run
-from server.views._advice import advise
+from server.views.advice import advise
 from server.views.run.waits import Waits, format_site_names
 from server.views.site.condition import ago, clock, span
 

@@ -24,7 +24,7 @@ from fl.metrics import _declared_directions, base_name, direction_of
 from fl.report.formatting import names
 from server.scheduler.states import FINISHED, states_named
 from server.store.tables import MetricSummary, Run
-from server.store.tables._conditions import TAGGED, WITH_DIRECTIONS
+from server.store.tables.conditions import TAGGED, WITH_DIRECTIONS
 from server.views.page import Page, Query, Visible, check_limit, number_of, restrict
 from server.views.run import run_condition, run_metrics
 from server.views.run.run_metrics import MetricValues

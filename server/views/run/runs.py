@@ -18,12 +18,12 @@ from fl.report.summary import RunSummary
 from fl.system.files import state_directory
 from server.scheduler.states import State, allowed_actions
 from server.store.tables import Metric, Model, Round, Run
-from server.views._rows import from_row
 from server.views.forecast.completion import completion_s
 from server.views.page import Visible, find_run, restrict
+from server.views.rows import from_row
 from server.views.run import run_condition
-from server.views.run._activity import Activity, activity
-from server.views.run._delays import MIN_EXCESS_S
+from server.views.run.activity import Activity, activity
+from server.views.run.delays import MIN_EXCESS_S
 from server.views.run.resume_choices import ResumeChoices, resume_choices
 from server.views.run.run_metrics import MetricValues
 from server.views.run.waits import Waits, waits

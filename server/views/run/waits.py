@@ -20,18 +20,18 @@ from fl.protocol import pod_room
 from fl.protocol.activity import State
 from fl.report.waiting import Deadline
 from fl.system.text import counted
-from server._activity import SiteRequest
+from server.activity import SiteRequest
 from server.home import Home
 from server.registry.roster import Rosters, describe_unsigned
-from server.scheduler import _space
+from server.scheduler import space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
 from server.store import site_revisions
 from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
-from server.views import _requests
-from server.views.run._delays import Delay, delay_of
+from server.views import open_requests
 from server.views.run.awaited_sites import absent_sites, final_steps_of, is_online, usable_sites
+from server.views.run.delays import Delay, delay_of
 from server.views.site.condition import clock, report_of
 from server.views.site.fleet import gateway_down_since
 
@@ -152,15 +152,15 @@ def _unsigned_sites(session: Session, run: Run) -> frozenset[str]:
 
 def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
     wait = _app_waits(session, now_s, run) if run.is_app else _waits(session, now_s, run)
-    newest = _requests.newest_round(session, run)
+    newest = open_requests.newest_round(session, run)
     if wait is None and not run.is_app:
         wait = _for_final_steps(session, now_s, run)
     if wait is None or wait.is_for_hours:
         closed_s = (newest.closed_s or 0.0) if newest else 0.0  # a straggler's request is not awaited
-        requests = [one for one in _requests.of_run(session, now_s, run).values() if one.submitted_s >= closed_s]
+        requests = [one for one in open_requests.of_run(session, now_s, run).values() if one.submitted_s >= closed_s]
         if wait:  # the run may have continued without the closed sites
             requests = [one for one in requests if one.submitted_s > wait.since_s and one.state is State.WORKING]
-        wait = _for_requests(session, now_s, run, _requests.by_site(requests)) if requests else wait
+        wait = _for_requests(session, now_s, run, open_requests.by_site(requests)) if requests else wait
     delay = delay_of(session, now_s, run, newest) if newest else None
     if delay and wait is None:
         wait = _held_up(run, "waits for the next attempt", (), delay.since_s, None)
@@ -196,10 +196,10 @@ def _for_final_steps(session: Session, now_s: float, run: Run) -> Waits | None:
     steps = final_steps_of(run)
     absent = absent_sites(session, now_s, steps.sites if steps else ())
     offline = {site: reason for site, reason in absent.items() if reason.cause is not Cause.REVOKED}
-    if not offline or any(one.state is not State.SILENT for one in _requests.of_run(session, now_s, run).values()):
+    if not offline or any(one.state is not State.SILENT for one in open_requests.of_run(session, now_s, run).values()):
         return None
     query = select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(sorted(offline)[:MAX_SITES_IN_QUERY]))
-    newest = _requests.newest_round(session, run)
+    newest = open_requests.newest_round(session, run)
     since_s = max(run.changed_s, session.scalar(query) or 0.0, (newest.committed_s or 0.0) if newest else 0.0)
     timeouts = _timeouts(run)
     until_s = since_s + (timeouts.offline_s if timeouts.outage_s is None else timeouts.outage_s)
@@ -231,7 +231,7 @@ def _busy_words(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> st
 
 def _has_fixed_deadline(session: Session, run: Run, requests: Mapping[str, SiteRequest], online: set[str]) -> bool:
     """Return whether the journaled deadline ends the attempt, given the awaited sites that are online."""
-    if not _requests.is_reported(session):
+    if not open_requests.is_reported(session):
         return True
     if run.is_app:  # time in a queue extends Flower's default timeout
         started = (one.started_s and one.started_s - one.submitted_s < _MAX_HANDOVER_S for one in requests.values())
@@ -254,9 +254,9 @@ def _for_space(session: Session, now_s: float, run: Run) -> Waits | None:
     if not is_due or (journal := _journal(session, run)) is None:
         return None
     since_s = None if run.state == "queued" else live.full_since_s(journal)
-    until_s = since_s and since_s + _space.wait_s(run)
+    until_s = since_s and since_s + space.wait_s(run)
     if since_s is None:
-        if not _space.is_full(journal.parents[1]):
+        if not space.is_full(journal.parents[1]):
             return None
         since_s = run.changed_s
         with contextlib.suppress(OSError):  # its last successful write
@@ -294,12 +294,12 @@ def _is_available(session: Session, now_s: float) -> ColumnElement[bool]:
     """Select the sites that can work for a run."""
     if gateway_down_since(session, now_s) is not None:
         return false()
-    return (Site.state == "active") & is_online(now_s) & ~_space.is_site_full() & ~site_revisions.is_incompatible()
+    return (Site.state == "active") & is_online(now_s) & ~space.is_site_full() & ~site_revisions.is_incompatible()
 
 
 def _without_space(session: Session, now_s: float, run: Run) -> set[str]:
     """Return those of a run's sites that report a full disk."""
-    full = set(session.scalars(select(Site.id).where(Site.state == "active", is_online(now_s), _space.is_site_full())))
+    full = set(session.scalars(select(Site.id).where(Site.state == "active", is_online(now_s), space.is_site_full())))
     return full.intersection(run.run_file.get("round", {}).get("sites") or full)
 
 
@@ -405,7 +405,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
 
 def _for_replies(session: Session, now_s: float, run: Run, released_s: float) -> Waits | None:
     """Return the waiting state of a run whose last wait for approval, if any, ended at ``released_s``."""
-    newest = _requests.newest_round(session, run)
+    newest = open_requests.newest_round(session, run)
     if newest is None:
         return _for_closed_sites(session, now_s, run, None) or _for_sites(session, now_s, run, None, released_s)
     of_round = (RoundReply.run == run.number, RoundReply.round == newest.number)
@@ -438,7 +438,7 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
         is_held_up = lacks_quorum or available.isdisjoint(sites)
         if is_held_up:  # the hours for which the sites trained were no wait
             common["since_s"] = max([newest.opened_s, *(row.lost_s for row in asked if row.site not in available)])
-        requests = _requests.of_run(session, now_s, run)
+        requests = open_requests.of_run(session, now_s, run)
         busy = _busy_sites(requests, sites)
         is_fixed = phase != "evaluate" and _has_fixed_deadline(session, run, requests, available.intersection(sites))
         until_s = newest.until_s if is_fixed else None

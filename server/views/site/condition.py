@@ -15,13 +15,13 @@ from fl.link.waits import LIMITS
 from fl.protocol import handshake
 from fl.protocol.tags import Tag, has_tag
 from fl.system.processes.hangs import SHOWN_FOR_S
-from server._activity import REFRESH_S
+from server.activity import REFRESH_S
 from server.registry.ca import DAY_S
 from server.registry.presence import OFFLINE_AFTER_S as OFFLINE_AFTER_S
 from server.registry.presence import is_disk_low
 from server.registry.presence import report_of as report_of
 from server.store.tables import Site
-from server.views._advice import advise
+from server.views.advice import advise
 
 Level = Literal["good", "idle", "warn", "bad"]
 Condition = Literal[

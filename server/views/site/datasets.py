@@ -14,8 +14,8 @@ from fl.protocol.study import DEFAULT_DATASET
 from fl.system.formatting import join_names
 from server.store import site_revisions
 from server.store.tables import Site
-from server.views._rows import from_row
 from server.views.page import Visible
+from server.views.rows import from_row
 from server.views.site.condition import report_of
 
 NAMES_SHOWN = 10

@@ -21,7 +21,6 @@ from fl.protocol.handshake import REVISION
 from fl.system.files import disk
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
-from server.store._values import in_code_point_order, storable_text
 from server.store.tables import (
     Certificate,
     Counter,
@@ -36,14 +35,15 @@ from server.store.tables import (
     Tally,
     Token,
 )
-from server.store.tables._conditions import UNSUCCESSFUL
-from server.views._rows import from_row
+from server.store.tables.conditions import UNSUCCESSFUL
+from server.store.values import in_code_point_order, storable_text
 from server.views.page import NotFoundError, Page, Visible, check_limit, restrict
+from server.views.rows import from_row
 from server.views.site import condition
-from server.views.site._work import work_of
 from server.views.site.condition import Condition, Level
 from server.views.site.datasets import Offer, offers_of
 from server.views.site.site_errors import SiteError, errors_of
+from server.views.site.work import work_of
 
 HISTORY = 50
 """Number of events and replies in a site's details."""

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from fl.errors import FLError
 from server.registry import presence
 from server.scheduler.states import ACTIVE, DELETED
-from server.store import Store, _usage, availability_history, buckets, round_history
+from server.store import Store, availability_history, buckets, round_history, usage_totals
 from server.store.tables import GatewayHeartbeat, Run, Site
 from server.views.site import condition, fleet
 
@@ -92,18 +92,18 @@ class Recorder:
     def _sum_usage(self) -> bool:
         """Store the usage of the oldest inactive run that has no sums, and return whether there was such a run."""
         with self._store.read() as session:
-            due = set(_usage.due(session, {*ACTIVE, DELETED})) - self._unsummable_runs
+            due = set(usage_totals.due(session, {*ACTIVE, DELETED})) - self._unsummable_runs
             if not due:
                 return False
             run = session.get_one(Run, min(due))
             try:
-                rows = _usage.compute(session, run.number)
+                rows = usage_totals.compute(session, run.number)
             except DBAPIError as err:  # the reports come from the sites, and must not hold up the other runs
                 log.warning("could not sum the resource usage of run %s: %s", run.name, type(err).__name__)
                 self._unsummable_runs.add(run.number)
                 return True
         with self._store.write() as session:
-            _usage.save(session, run, rows)
+            usage_totals.save(session, run, rows)
         return True
 
     def _count_gpus(self, session: Session, sites: Sequence[int], now_s: float) -> int:

@@ -13,7 +13,7 @@ from fl.link import waits
 from fl.link.report import SiteReport
 from server.registry.ca import DAY_S
 from server.store.tables import RoundReply, Run, Site
-from server.store.tables._conditions import UNSUCCESSFUL
+from server.store.tables.conditions import UNSUCCESSFUL
 from server.views.page import Visible, restrict
 from server.views.site.condition import AT_THE_SITE, Level, is_temporary
 

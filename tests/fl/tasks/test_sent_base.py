@@ -21,8 +21,8 @@ from fl.tasks.weights import sent_base
 from fl.tasks.weights.sent_base import archive, local
 from fl.tasks.weights.sent_base.cache import Cache
 from server import journals
-from server.actions._base_check import check_base
-from server.commands import _weights
+from server.actions.base_check import check_base
+from server.commands import weights
 from server.home import Home
 from tests.support.bases import FILES, pack, write_base
 
@@ -157,5 +157,5 @@ def test_the_check_of_an_initial_model_with_large_frozen_layers_suggests_sending
     path = tmp_path / "whole.safetensors"
     save_file(Probe().model().state_dict(), path)
     task = {"name": f"{__name__}:Probe", "is_frozen": is_frozen}
-    _weights.check(RunConfig.from_dict({"run": {"initial_model": str(path)}, "task": task}), tmp_path)
+    weights.check(RunConfig.from_dict({"run": {"initial_model": str(path)}, "task": task}), tmp_path)
     assert ("run.send_base" in capsys.readouterr().err) is is_frozen

@@ -13,7 +13,8 @@ import pytest
 from fl import __version__, cli
 from fl.errors import ConfigError
 from server import backup
-from server.actions import Actions, _revocations, recovery
+from server.actions import Actions, recovery
+from server.actions import revocations as revocations_module
 from server.actions.users import find_user
 from server.home import Home
 from server.registry.registrar import Registrar
@@ -139,7 +140,7 @@ def test_withdrawn_releases_suspended_pipelines_and_stopped_runs_do_not_continue
     with actions.store.write() as session:
         session.query(Run).filter_by(name="stopped-later").one().state = "stopped"
         session.query(Pipeline).filter_by(name="suspended-later").one().suspended_by = "ada"
-    revocations = _revocations.since(file, actions.registrar)
+    revocations = revocations_module.since(file, actions.registrar)
     (tmp_path / "revocations.sh").write_text(revocations.script())
     shell("sh revocations.sh --help")  # parses each command; these need a running centre
     assert [" ".join(command) for command in revocations.commands] == [
@@ -167,7 +168,7 @@ def test_changed_settings_and_the_loss_of_every_admin_are_manual_steps(actions, 
     actions.home.config_file.write_text(settings)
     actions.users.add_user(OPERATOR, "yan", "admin")
     actions.users.disable_user(OPERATOR, "zoe")
-    admin, differences = _revocations.since(file, actions.registrar).manual
+    admin, differences = revocations_module.since(file, actions.registrar).manual
     assert "--role admin" in admin
     assert differences.startswith("server.toml differs in access;")
 
@@ -179,7 +180,7 @@ def test_only_the_centre_that_wrote_the_backup_and_ran_on_can_export(actions, tm
     members.make_home(tmp_path / "other")
     for name, words in (("restored", "is not confirmed"), ("other", "another centre")):
         with contextlib.closing(Registrar(Home(tmp_path / name))) as centre, pytest.raises(ConfigError, match=words):
-            _revocations.since(file, centre)
+            revocations_module.since(file, centre)
 
 
 def test_the_chart_backs_up_once_before_another_release_starts(actions, tmp_path):

@@ -24,7 +24,7 @@ ARTIFACT = f"/api/v1/releases/production/artifacts/{DIGEST}"
 
 @pytest.fixture
 def fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr("server.client._upload.RETRY_DELAYS_S", (0, 0))
+    monkeypatch.setattr("server.client.upload.RETRY_DELAYS_S", (0, 0))
     made = Fleet(tmp_path)
     yield made
     made.store.close()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from server.client import _parameters
+from server.client import parameters
 
 PAGING = {"limit", "after"}
 
@@ -10,18 +10,18 @@ PAGING = {"limit", "after"}
 @pytest.mark.parametrize(
     ("declared", "method", "path", "set_by_client"),
     [
-        (_parameters.SiteQuery, "get", "sites", set()),
-        (_parameters.FacetQuery, "get", "run-facets", set()),
-        (_parameters.RunQuery, "get", "runs", PAGING),
-        (_parameters.TimelineQuery, "get", "runs/{name}/timeline", set()),
-        (_parameters.UsageQuery, "get", "usage", set()),
-        (_parameters.ModelQuery, "get", "models", PAGING),
-        (_parameters.AuditQuery, "get", "audit", PAGING),
-        (_parameters.EventQuery, "get", "events", set()),
-        (_parameters.RetentionQuery, "get", "retention", set()),
-        (_parameters.AppFields, "post", "apps", {"bundle"}),
-        (_parameters.RunFields, "post", "runs", set()),
-        (_parameters.ForecastFields, "post", "forecasts", set()),
+        (parameters.SiteQuery, "get", "sites", set()),
+        (parameters.FacetQuery, "get", "run-facets", set()),
+        (parameters.RunQuery, "get", "runs", PAGING),
+        (parameters.TimelineQuery, "get", "runs/{name}/timeline", set()),
+        (parameters.UsageQuery, "get", "usage", set()),
+        (parameters.ModelQuery, "get", "models", PAGING),
+        (parameters.AuditQuery, "get", "audit", PAGING),
+        (parameters.EventQuery, "get", "events", set()),
+        (parameters.RetentionQuery, "get", "retention", set()),
+        (parameters.AppFields, "post", "apps", {"bundle"}),
+        (parameters.RunFields, "post", "runs", set()),
+        (parameters.ForecastFields, "post", "forecasts", set()),
     ],
 )
 def test_the_client_declares_the_parameters_of_the_route(shared_control_plane, declared, method, path, set_by_client):

@@ -14,12 +14,12 @@ from fl.journal.checkpoint import model_path
 from fl.serving import signing
 from fl.serving.release import Release
 from server import backup, web
-from server.actions import _revocations
+from server.actions import revocations
 from server.client import Client
 from server.home import Home
 from server.retention.worker import RetentionWorker
 from server.scheduler import recover, studies
-from server.store import _erased
+from server.store import erased_mark
 from server.store.tables import Audit, Model, Run
 from tests.support import backfills, control_planes, journals
 from tests.support.control_planes import OPERATOR
@@ -107,7 +107,7 @@ def centre(tmp_path):
 @pytest.fixture
 def fl(centre, monkeypatch, capsys):
     for name in ("client", "optional_client"):
-        monkeypatch.setattr(f"server.commands._options.Centre.{name}", lambda _: contextlib.nullcontext(centre.client))
+        monkeypatch.setattr(f"server.commands.options.Centre.{name}", lambda _: contextlib.nullcontext(centre.client))
 
     def run(line, status=0):
         capsys.readouterr()
@@ -291,6 +291,6 @@ def test_a_later_backup_has_no_weights_and_the_restore_of_an_earlier_one_is_warn
         home = Home(tmp_path / f"from-{name}")
         backup.restore(tmp_path / name, home, settings='addresses = ["localhost:9092"]')
         with contextlib.closing(home.open_store()) as store, store.read() as session:
-            assert bool(_erased.models(session)) == (not centre.copies(home)) == is_erased
-        script = _revocations.since(tmp_path / name, centre.actions.registrar).script()
+            assert bool(erased_mark.models(session)) == (not centre.copies(home)) == is_erased
+        script = revocations.since(tmp_path / name, centre.actions.registrar).script()
         assert ("fl model erase 1" in script) != is_erased

@@ -19,10 +19,10 @@ from fl.link.token import decode
 from fl.system.network import ports
 from fl.system.network.ports import free_port
 from server.api.revision import StateRevision
-from server.commands import _completion
+from server.commands import completion
 from server.registry import ca
 from server.store.tables import User
-from server.views import _membership
+from server.views import membership
 from tests.support import control_planes, members
 
 RECORD = Path("roster-authority.key.signed")
@@ -131,7 +131,7 @@ def test_sites_are_enrolled_signed_and_revoked_remotely(run, centre):
 
 def test_a_replaced_key_or_a_control_character_in_the_draft_is_not_signed(run, centre):
     berlin = enrol(run, centre, "berlin")
-    state = dataclasses.asdict(_membership.roster_state(centre.registrar))
+    state = dataclasses.asdict(membership.roster_state(centre.registrar))
     key = centre.registrar.registry.identities()["berlin"].hex()
     for old, new, cause in ((key, "ab" * 32, "do not have the fingerprint"), ("berlin", r"\u001b[2K", "not a roster")):
         centre.replies["GET /roster"] = JSONResponse(state | {"draft": state["draft"].replace(old, new)})
@@ -205,7 +205,7 @@ def test_the_other_site_commands_work_as_they_do_locally(run, centre, monkeypatc
     for command in ("server site list", "server site show bonn"):
         assert run(f"{command} --json").out == run(f"{command} --json --home {centre.home.path}").out
     assert json.loads(run("server show --json").out)["authorities"][0]["pem"] == centre.registrar.ca.bundle().decode()
-    assert list(_completion.sites(types.SimpleNamespace(params={}))) == ["bonn"]
+    assert list(completion.sites(types.SimpleNamespace(params={}))) == ["bonn"]
     monkeypatch.setenv("FEDFLEET_SERVER", centre.url)
     assert "bonn" in run(f"server site list --home {centre.home.path}").out
 

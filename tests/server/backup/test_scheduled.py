@@ -22,7 +22,7 @@ from server.notifications.conditions import current_conditions
 from server.registry.registrar import Registrar
 from server.scheduler import recover
 from server.settings.notify import DEFAULT_KINDS
-from server.store import _erased, audit
+from server.store import audit, erased_mark
 from server.store.backends import VARIABLE
 from server.store.tables import Model, Run
 from server.views import health
@@ -397,4 +397,4 @@ def test_a_damaged_record_stops_a_restore_and_is_written_again(centre, tmp_path,
     centre.erase()
     (entry,) = json.loads((centre.volume / erasures.RECORD).read_text())["erasures"]
     with centre.store.read() as session:
-        assert [entry["digest"]] == [model.digest for model in _erased.models(session)]
+        assert [entry["digest"]] == [model.digest for model in erased_mark.models(session)]

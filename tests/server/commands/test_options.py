@@ -6,7 +6,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from server.commands._options import Centre, administers, connected
+from server.commands.options import Centre, administers, connected
 
 
 @pytest.mark.parametrize("decorate", [connected, administers])

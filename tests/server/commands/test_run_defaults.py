@@ -13,7 +13,7 @@ from fl.runfile import RunConfig
 from server import web
 from server.commands import data_client
 from server.commands.pipeline import pipeline_files
-from server.commands.run._sweep import plan
+from server.commands.run.sweep import plan
 from server.settings.pipeline import PipelineConfig
 from tests.server.web.test_pages import sign_in
 from tests.support import control_planes

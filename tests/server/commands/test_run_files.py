@@ -23,7 +23,7 @@ from server.retention.deletion import describe_run
 from server.store.tables import Audit
 from server.views.disk import remaining_bytes
 from server.views.page import NotFoundError
-from server.views.run import _files
+from server.views.run import app_files
 from tests.support import control_planes
 
 API = "/api/v1/runs/app/files"
@@ -154,21 +154,21 @@ def test_only_regular_files_are_served_and_only_to_the_project(centre):
 def test_an_archive_is_streamed_and_ends_if_a_file_changes(tmp_path):
     (path := tmp_path / "model").touch()
     os.truncate(path, 2**25)
-    files = list(_files.walk(tmp_path))
+    files = list(app_files.walk(tmp_path))
     tracemalloc.start()
     try:
-        assert sum(map(len, _files.archive(tmp_path, files))) > 2**25
+        assert sum(map(len, app_files.archive(tmp_path, files))) > 2**25
         assert tracemalloc.get_traced_memory()[1] < 2**23
     finally:
         tracemalloc.stop()
-    next(stream := _files.archive(tmp_path, files))
+    next(stream := app_files.archive(tmp_path, files))
     os.utime(path, (1, 1))
     with pytest.raises(BusyError):
         next(stream)
     path.unlink()
     path.symlink_to(__file__)
     with pytest.raises(NotFoundError):
-        next(_files.archive(tmp_path, files))
+        next(app_files.archive(tmp_path, files))
 
 
 def test_files_count_towards_a_deletion_and_growing_ones_towards_the_disk_alert(centre, tmp_path):

@@ -7,7 +7,7 @@ import pytest
 from fl import cli
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
-from server.commands.run._sweep import execution, plan
+from server.commands.run.sweep import execution, plan
 
 RUN = 'run = { rounds = 2 }\ntask = { name = "digits", network = "linear" }\n'
 RATES = '[sweep]\n"training.learning_rate" = [0.1, 0.2]\n'

@@ -20,7 +20,7 @@ from fl.errors import BusyError, ConfigError, InputError, UnreachableError
 from fl.journal.event_log import load_config
 from server import backup
 from server.api.limits import Limit
-from server.commands.run._federation import Federation
+from server.commands.run.federation import Federation
 from server.home import Home
 from server.retention.worker import RetentionWorker
 from server.store.tables import Audit, Model
@@ -90,7 +90,7 @@ def centre(tmp_path, monkeypatch):
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("FEDFLEET_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("server.client._upload.RETRY_DELAYS_S", ())
+    monkeypatch.setattr("server.client.upload.RETRY_DELAYS_S", ())
     monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(made.client))
     torch.save({"state_dict": WEIGHTS}, "w.pt")
     safetensors.torch.save_file(WEIGHTS, "w.safetensors")

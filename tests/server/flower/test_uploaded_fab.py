@@ -12,7 +12,7 @@ from flwr.cli.build import build_fab_from_disk
 from fl.errors import ConfigError
 from fl.flower.wire import bundles
 from server.flower import fab
-from server.local._flower_cli import exclude_from_app
+from server.local.flower_cli import exclude_from_app
 
 pytestmark = pytest.mark.guarantee
 

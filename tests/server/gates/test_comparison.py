@@ -23,7 +23,7 @@ from fl.tasks.personalisation.site import evaluate
 from fl.tasks.registry import comparison
 from fl.workflows import standardisation
 from fl.workflows.central_evaluation import centre_evaluation
-from server.gates import _preflight, plan, verdicts
+from server.gates import plan, preflight, verdicts
 from server.gates.queries import TrainedModel, model_query
 from server.settings.gate import Gate
 from simulations.engine.secure import secure_federation
@@ -315,9 +315,9 @@ def test_the_noise_of_a_private_verdict_is_stated_and_was_predicted(federation, 
     assert against.noise == pytest.approx(2**0.5 * first["noise"]["accuracy"])
     assert against.words.endswith(f"± {1.96 * against.noise:.2g} (privacy noise)")
     config = RunConfig.from_dict(model.run_file)
-    (warning,) = _preflight.warnings(gate, config, sites=3, examples=4 * first["rows"], compares=True)
+    (warning,) = preflight.warnings(gate, config, sites=3, examples=4 * first["rows"], compares=True)
     assert float(re.search(r"±([0-9.]+)", warning)[1]) == pytest.approx(1.96 * against.noise, abs=0.0051)
-    assert not list(_preflight.warnings(gate, config, sites=3, examples=10**6, compares=True))
+    assert not list(preflight.warnings(gate, config, sites=3, examples=10**6, compares=True))
 
 
 def test_data_that_arrives_between_the_two_evaluations_fails_the_gate(federation):

@@ -9,7 +9,7 @@ from fl.aggregation import data_checks
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound
 from fl.runfile import RunConfig
-from server.gates import _preflight
+from server.gates import preflight
 from server.gates.verdicts import Verdict, _with_value, describe_failures, judge
 from server.settings.gate import Gate
 
@@ -126,7 +126,7 @@ def test_an_invalid_or_useless_min_sites_is_refused(table, value):
 def test_a_private_gate_without_a_baseline_warns_only_of_thresholds_that_it_cannot_judge(table, examples, count):
     config = RunConfig.from_dict({"task": {"name": "digits"}, "privacy": {"epsilon": 1.0, "mode": "local"}})
     gate = Gate.from_dict({table: {"accuracy": {"at_least": 0.8}}})
-    assert len(list(_preflight.warnings(gate, config, sites=3, examples=examples, compares=False))) == count
+    assert len(list(preflight.warnings(gate, config, sites=3, examples=examples, compares=False))) == count
 
 
 @pytest.mark.parametrize(("value", "warnings"), [(1.95, 1), (1.96, 0), (-1.95, 1), (-1.96, 0)])

@@ -3,7 +3,7 @@ import contextlib
 import pytest
 
 from server.gateway import nodes
-from server.gateway.direct import router
+from server.gateway.routing import router
 from tests.support.centre import centre
 from tests.support.gateway.direct import DirectCentre
 

@@ -8,7 +8,7 @@ import pytest
 
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc, report
-from server.gateway import _duplicates, presence
+from server.gateway import duplicates, presence
 from tests.support.centre import channel
 from tests.support.gateway.direct import WAIT_S, DirectCentre
 from tests.support.gateway.player import hello
@@ -21,8 +21,8 @@ DUPLICATE = "another machine uses this site's identity"
 @pytest.fixture
 def centre(tmp_path, monkeypatch):
     monkeypatch.setattr(presence, "TICK_S", 0.01)
-    monkeypatch.setattr(_duplicates, "TICK_S", 0.01)
-    monkeypatch.setattr(_duplicates, "ALIVE_S", 600.0)
+    monkeypatch.setattr(duplicates, "TICK_S", 0.01)
+    monkeypatch.setattr(duplicates, "ALIVE_S", 600.0)
     with DirectCentre(tmp_path) as made:
         yield made
 
@@ -68,7 +68,7 @@ def pair(centre):
 def test_a_lasting_second_link_is_refused_and_reported_until_it_stops(centre, monkeypatch, caplog):
     original, copy = pair(centre)
     assert (copy.hello(), original.report(), stored(centre).duplicate) == (RETRY, "", None)
-    monkeypatch.setattr(_duplicates, "CONFIRM_S", 0.0)
+    monkeypatch.setattr(duplicates, "CONFIRM_S", 0.0)
     assert copy.hello() == REFUSED
     assert copy.details.startswith(DUPLICATE)
     assert (stored(centre).duplicate[0], stored(centre).run_id) == ("127.0.0.1", 7)
@@ -76,14 +76,14 @@ def test_a_lasting_second_link_is_refused_and_reported_until_it_stops(centre, mo
     assert stored(centre).duplicate
     assert f"site {copy.site.site} runs on two machines" in caplog.text
 
-    monkeypatch.setattr(_duplicates, "FORGET_S", 0.0)
+    monkeypatch.setattr(duplicates, "FORGET_S", 0.0)
     assert copy.hello() == REFUSED
     wait_until(lambda: stored(centre).duplicate is None)
     assert original.report() == ""
 
 
 def test_a_duplicate_takes_over_only_when_the_site_is_offline(centre, monkeypatch):
-    monkeypatch.setattr(_duplicates, "CONFIRM_S", 0.0)
+    monkeypatch.setattr(duplicates, "CONFIRM_S", 0.0)
     monkeypatch.setattr(presence, "GRACE_S", 600.0)
     original, copy = pair(centre)
     assert copy.hello() == REFUSED
@@ -97,12 +97,12 @@ def test_a_duplicate_takes_over_only_when_the_site_is_offline(centre, monkeypatc
     monkeypatch.setattr(presence, "GRACE_S", 0.0)
     wait_until(lambda: centre.registry.offline)
     assert copy.hello() == REFUSED  # the other machine may be rebooting
-    monkeypatch.setattr(_duplicates, "TAKEOVER_S", 0.0)
+    monkeypatch.setattr(duplicates, "TAKEOVER_S", 0.0)
     assert (copy.hello(), copy.report(), stored(centre).duplicate) == (None, "", None)
 
 
 def test_a_pod_that_overlaps_with_its_predecessor_is_not_reported(centre, monkeypatch):
-    monkeypatch.setattr(_duplicates, "CONFIRM_S", 600.0)
+    monkeypatch.setattr(duplicates, "CONFIRM_S", 600.0)
     predecessor, successor = pair(centre)
     assert (successor.hello(), successor.hello(), predecessor.report()) == (RETRY, RETRY, "")
     predecessor.close()
@@ -112,8 +112,8 @@ def test_a_pod_that_overlaps_with_its_predecessor_is_not_reported(centre, monkey
 
 
 def test_a_restarted_site_replaces_a_silent_connection(centre, monkeypatch):
-    monkeypatch.setattr(_duplicates, "ALIVE_S", 0.05)
-    monkeypatch.setattr(_duplicates, "CONFIRM_S", 600.0)
+    monkeypatch.setattr(duplicates, "ALIVE_S", 0.05)
+    monkeypatch.setattr(duplicates, "CONFIRM_S", 600.0)
     old, new = pair(centre)
     states = []
     old.connection.subscribe(states.append)

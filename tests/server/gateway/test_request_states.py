@@ -5,17 +5,17 @@ import time
 import pytest
 
 from fl.link import link_pb2 as link
-from server import _activity
-from server.gateway import _progress, _request_states, presence
-from server.gateway.direct import _turns, router
+from server import activity
+from server.gateway import presence, request_states
+from server.gateway.routing import progress, router, turns
 from tests.support.gateway.direct import delivered, id_of, reply_to
 from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)
 def _writes_at_once(monkeypatch):
-    monkeypatch.setattr(_request_states, "LISTED_AFTER_S", 0.0)
-    monkeypatch.setattr(_request_states, "WRITE_EVERY_S", 0.0)
+    monkeypatch.setattr(request_states, "LISTED_AFTER_S", 0.0)
+    monkeypatch.setattr(request_states, "WRITE_EVERY_S", 0.0)
 
 
 @pytest.fixture
@@ -31,15 +31,15 @@ def other(centre):
 
 
 def listed(centre, app):
-    return [request for request in _activity.load(centre.home, time.time()) if request.run_id == app.run_id]
+    return [request for request in activity.load(centre.home, time.time()) if request.run_id == app.run_id]
 
 
 def test_nothing_is_written_for_requests_that_are_answered_soon(centre, app, site, monkeypatch):
-    monkeypatch.setattr(_request_states, "LISTED_AFTER_S", 600.0)
+    monkeypatch.setattr(request_states, "LISTED_AFTER_S", 600.0)
     app.await_state(delivered(app, site), "starting")
-    (centre.home / _activity.FILE).unlink(missing_ok=True)
+    (centre.home / activity.FILE).unlink(missing_ok=True)
     app.await_state(app.submit(site), "behind")
-    assert not (centre.home / _activity.FILE).exists()
+    assert not (centre.home / activity.FILE).exists()
 
 
 def test_a_request_has_the_state_that_its_site_reports_and_others_wait_for_it(centre, app, other, site):
@@ -67,9 +67,9 @@ def test_silence_extends_to_the_requests_that_are_queued_at_the_site(app, other,
     if cause == "frozen runner":
         site.report(message, "silent")
     elif cause == "frozen link":
-        monkeypatch.setattr(_progress, "SILENT_AFTER_S", 0.0)
+        monkeypatch.setattr(progress, "SILENT_AFTER_S", 0.0)
     else:
-        monkeypatch.setattr(_progress, "SILENT_AFTER_S", 3600.0)
+        monkeypatch.setattr(progress, "SILENT_AFTER_S", 3600.0)
         monkeypatch.setattr(presence, "GRACE_S", 0.0)
         site.close()
     app.await_state(message, "silent")
@@ -111,15 +111,15 @@ def test_training_waits_briefly_for_the_next_stage_of_a_secure_round(centre, app
     wait_until(lambda: not listed(centre, app))
     assert [(request.state, request.busy_with) for request in listed(centre, other)] == [("queued", app.run_id)]
     share = delivered(app, site, stage="share")
-    monkeypatch.setattr(_turns, "MAX_HOLD_S", 0.1)
+    monkeypatch.setattr(turns, "MAX_HOLD_S", 0.1)
     site.send(reply_to(share))
     assert site.next() == training
 
 
 def test_training_does_not_wait_for_the_next_stage_of_a_run_that_has_stopped(centre, app, other, site, monkeypatch):
     monkeypatch.setattr(router, "RECONNECT_S", 600.0)
-    monkeypatch.setattr(_turns, "MAX_HOLD_S", 600.0)
-    monkeypatch.setattr(_turns, "MAX_DELAY_S", 600.0)
+    monkeypatch.setattr(turns, "MAX_HOLD_S", 600.0)
+    monkeypatch.setattr(turns, "MAX_DELAY_S", 600.0)
     advertise = delivered(app, site, stage="advertise")
     training = other.submit(site)
     other.await_state(training, "queued")

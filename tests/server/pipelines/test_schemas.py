@@ -8,7 +8,7 @@ import pytest
 from fl.link.serving_report import ServedModel
 from fl.predict import compatibility
 from fl.workflows import export
-from server.gates import _schemas, plan
+from server.gates import plan, schemas
 from server.registry.releases import record_report
 from server.store.tables import Model, Rollout
 from tests.support import control_planes
@@ -82,7 +82,7 @@ def test_the_centre_derives_the_schema_that_the_export_has(centre, tmp_path, kin
     trained = export.from_journal(centre.home.runs / model.row.run)
     exported, derived = (
         export.export(trained, tmp_path / "model.onnx", export.ExportOptions()).manifest,
-        _schemas.schema_of(model),
+        schemas.schema_of(model),
     )
     assert (derived.inputs, compatibility.difference(exported, derived)) == (exported.inputs, "")
     assert compatibility.difference(exported, dataclasses.replace(derived, classes=()))

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from fl.errors import StorageError
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state
-from server.retention import _killed_submissions
+from server.retention import killed_submissions
 from server.scheduler import recover
 from server.store import Store
 from tests.support import control_planes
@@ -59,7 +59,7 @@ def actions(tmp_path):
 
 
 def left_after(actions, age_s):
-    _killed_submissions.remove_directories(actions.store, actions.home, time.time() + age_s)
+    killed_submissions.remove_directories(actions.store, actions.home, time.time() + age_s)
     return sorted(os.listdir(actions.home.runs))
 
 
@@ -127,7 +127,7 @@ def test_a_journal_from_a_lost_store_is_still_imported(actions, tmp_path, has_st
         with Journal(directory) as journal:
             journal.append(events.RunEnded(status="stopped", reason="fl run stop"))
     with contextlib.closing(Store(tmp_path / "empty.db")) as store:
-        _killed_submissions.remove_directories(store, actions.home, time.time() + 100 * HOUR_S)
+        killed_submissions.remove_directories(store, actions.home, time.time() + 100 * HOUR_S)
         assert recover.adopt(store, actions.home.runs) == [name]
 
 

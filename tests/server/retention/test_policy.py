@@ -7,7 +7,7 @@ import pytest
 
 from fl.config import load
 from fl.errors import ConfigError
-from server.retention import kept_files, worker
+from server.retention import retained_files, worker
 from server.settings.retention import RetentionConfig
 from tests.support.control_planes import OPERATOR
 from tests.support.retention import DAY_S, row_counts
@@ -71,7 +71,7 @@ def test_the_thread_applies_a_changed_policy_and_audits_it_although_one_run_cann
     ).apply_policy()
     assert sorted(os.listdir(centre.home.runs)) == sorted(NAMES)
 
-    kept_files.model_copy(centre.home, 2).mkdir()  # the model of a1 cannot be kept
+    retained_files.model_copy(centre.home, 2).mkdir()  # the model of a1 cannot be kept
     monkeypatch.setattr(worker, "PURGE_EVERY_S", 0.01)
     stopped, http = threading.Event(), centre.control_plane.client()
     thread = threading.Thread(target=centre.worker.run, args=(stopped,))

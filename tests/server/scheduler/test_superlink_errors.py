@@ -8,7 +8,7 @@ import pytest
 
 from fl.errors import FLError
 from fl.flower.wire.control import Control
-from server.scheduler._superlink_errors import SuperLinkErrors
+from server.scheduler.superlink_errors import SuperLinkErrors
 from server.views import health
 from tests.support.play import Play
 

@@ -4,7 +4,7 @@ import pytest
 
 from fl.flower.grid.gateway_client import GatewayClient
 from fl.link.report import SiteReport
-from server.gateway.direct import router
+from server.gateway.routing import router
 from tests.server.scheduler.test_suspended_runs import Fleet
 from tests.support import control_planes
 from tests.support.gateway.direct import EXPECTS_RUN, DirectCentre, id_of

@@ -22,7 +22,7 @@ from fl.journal import run_log
 from fl.system.files import Lock
 from server import backup, run_logs
 from server.home import Home
-from server.retention import _killed_submissions
+from server.retention import killed_submissions
 from server.store import Store
 from server.store.backends import VARIABLE, SqliteFile, from_url, select_backend
 from server.store.migrations import schema
@@ -101,7 +101,7 @@ def test_an_upgrade_completes_the_stored_runs_and_rewrites_nothing(release, tmp_
     assert len(after["gateway_heartbeat"]) == 1
 
     with contextlib.closing(home.open_store()) as store:
-        _killed_submissions.remove_directories(store, home, time.time() + 7200)
+        killed_submissions.remove_directories(store, home, time.time() + 7200)
     assert {path.name for path in home.runs.iterdir()} == logs.keys()
 
 

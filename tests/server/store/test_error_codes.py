@@ -2,7 +2,7 @@
 
 import re
 
-from server.store._totals import Totals
+from server.store.totals import Totals
 from tests.support import pages
 
 

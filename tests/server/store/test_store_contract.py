@@ -11,13 +11,13 @@ from fl.errors import ConfigError, StorageError
 from server.home import Home
 from server.retention.purge import purge
 from server.scheduler.states import State
-from server.store import Store, _usage, audit
+from server.store import Store, audit, usage_totals
 from server.store.audit import Actor
 from server.store.backends import Postgres, SqliteFile, from_url
 from server.store.database import compare
 from server.store.rows import bump_revision
 from server.store.tables import Event, RoundReply, Run, Site
-from server.store.tables._usage import UsageSum
+from server.store.tables.usage import UsageSum
 from server.views.site.fleet import fleet
 from server.views.site.history_recorder import Recorder
 from server.views.usage import of_run, usage
@@ -206,10 +206,10 @@ def test_a_runs_usage_sums_never_outlast_a_change_of_its_replies(store, tmp_path
         session.add(a_reply(1, 0, "x"))
     assert sum_usage(store) == {1}
     with store.read() as session:
-        outdated = session.get_one(Run, 1), _usage.compute(session, 1)
+        outdated = session.get_one(Run, 1), usage_totals.compute(session, 1)
     take_all(store, journal)
     with store.write() as session:
-        _usage.save(session, *outdated)
+        usage_totals.save(session, *outdated)
         assert session.scalars(select(UsageSum)).all() == []
     assert sum_usage(store) == {1}
     with store.write() as session:

@@ -13,8 +13,8 @@ from fl.errors import BusyError, ConfigError, StorageError
 from fl.system.files import Lock
 from fl.system.network import ports
 from server import backup
-from server._revision import revision_lock
 from server.home import Home
+from server.revision import revision_lock
 from server.settings.server import ServerConfig
 from server.store.backends import VARIABLE, SqliteFile, select_backend
 from server.store.database import REVISION

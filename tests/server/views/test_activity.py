@@ -14,11 +14,11 @@ from fl.journal import events, live
 from fl.journal.event_log import Clock, Journal
 from fl.protocol.activity import State
 from fl.system.gpu import assigned_gpu
-from server import _activity, web
+from server import activity, web
 from server.client import Client
-from server.commands.run import _activity as terminal
+from server.commands.run import activity as terminal
 from server.commands.run import run_client
-from server.commands.run._federation import DeployedRun
+from server.commands.run.federation import DeployedRun
 from server.events.hub import EventHub
 from server.notifications.conditions import current_conditions
 from server.scheduler.ingest import ingest_all
@@ -72,10 +72,10 @@ class Centre:
         at_s = self.now_s - ago_s
         started_s = None if state in ("queued", "behind") else at_s
         usual = {"run_id": OWN_ID, "message_type": "train", "submitted_s": at_s, "started_s": started_s}
-        return _activity.SiteRequest(site=site, state=State(state), since_s=at_s, **usual | fields)
+        return activity.SiteRequest(site=site, state=State(state), since_s=at_s, **usual | fields)
 
     def report(self, *requests):
-        _activity.save(self.home, requests, time.time())
+        activity.save(self.home, requests, time.time())
 
     def share_sites(self, ago_s):
         queued = [self.request(site, "queued", ago_s, busy_with=OTHER_ID) for site in SITES]
@@ -317,7 +317,7 @@ def test_a_query_to_a_thousand_sites_lists_a_hundred_and_counts_all(make):
 def test_without_a_current_file_the_journal_is_shown(make):
     centre = make()
     centre.record(10, opened(1))
-    _activity.save(centre.home, [centre.request("oslo", "working", 10)], centre.now_s - 60)
+    activity.save(centre.home, [centre.request("oslo", "working", 10)], centre.now_s - 60)
     assert centre.run().activity is None
     assert centre.client.site("oslo").row.words == "training round 1 of own"
 

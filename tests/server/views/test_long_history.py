@@ -4,7 +4,7 @@ import pytest
 from sqlalchemy import event, select
 
 from server import web
-from server.store import _usage, metric_summaries
+from server.store import metric_summaries, usage_totals
 from server.store.tables import Metric, Model, Run
 from server.views.site import history_recorder
 from server.web import page
@@ -41,7 +41,7 @@ def add_rounds(store, run, numbers):
             session.add(Metric(run=run, place="sites", name="loss", round=number, value=0.25))
         session.flush()
         metric_summaries.rebuild(session, run)
-        _usage.discard(session, run)
+        usage_totals.discard(session, run)
 
 
 def sum_usage(store):

@@ -22,7 +22,7 @@ from server.registry.sites import Registry
 from server.store.tables import Event, Failure, Request, Site, Token
 from server.store.tables.sites import GatewayHeartbeat
 from server.views.site import condition, fleet, site_status
-from server.web._text import sentence
+from server.web.text import sentence
 from tests.support import backfills, control_planes, members
 
 GIB = 2**30

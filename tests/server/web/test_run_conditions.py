@@ -15,7 +15,7 @@ from fl.protocol.port import Failure
 from fl.report.advice import concerns
 from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
-from server import _activity, web
+from server import activity, web
 from server.client import Client
 from server.commands.run import run_client
 from server.registry.sites import Registry
@@ -121,10 +121,10 @@ def run_with_request(centre, tables, state, at_s):
         session.add(
             control_planes.a_run("r", config=json.dumps(config), flower_run="7", rounds_wanted=0, rounds_done=0)
         )
-    request = _activity.SiteRequest(
+    request = activity.SiteRequest(
         site="oslo", run_id=7, message_type="query", state=state, submitted_s=at_s, since_s=at_s
     )
-    _activity.save(centre.centre.home.path, [request], at_s)
+    activity.save(centre.centre.home.path, [request], at_s)
 
 
 def test_an_unanswered_request_to_an_offline_site_is_a_wait_for_that_site(centre):

@@ -6,7 +6,7 @@ from flwr.proto import message_pb2
 
 from fl.flower.wire import metadata
 from fl.link import link_pb2 as link
-from server.gateway.direct.mailboxes import DirectMessage
+from server.gateway.routing.mailboxes import DirectMessage
 
 
 def queue_message(node, message_id, run_id, group_id=""):

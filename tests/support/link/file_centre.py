@@ -12,8 +12,8 @@ from fl.link import link_pb2 as link
 from fl.link import stripes
 from server.gateway import files
 from server.gateway.counters import Counters
-from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node
+from server.gateway.routing.mailboxes import DirectMessage
 from server.settings.gateway import GatewayConfig
 from tests.support.link.fleet_centre import NODE_ID, RUN, FleetCentre
 

@@ -16,7 +16,7 @@ from fl.protocol.activity import State
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Failure, Reply
 from fl.workflows.kinds import engine_for
-from server.gateway.direct._turns import Turns
+from server.gateway.routing.turns import Turns
 from tests.support.rounds.secure_simulator import secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator
 

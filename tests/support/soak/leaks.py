@@ -5,7 +5,7 @@ import contextlib
 import os
 import time
 
-from server import _submitting
+from server import submitting
 from tests.support.soak.schedule import CENTRE, CENTRE_PROCESSES, SITE_PROCESSES, SITES
 
 TRANSIENT = (
@@ -50,7 +50,7 @@ def expire_files(federation):
         (federation.folder / host / ".planted.0123abcd.part").touch()  # a kill rarely hits a write
     planted = federation.folder / "server/runs/20260101-120000-planted"
     (planted / "rounds").mkdir(parents=True)
-    _submitting.mark(planted)
+    submitting.mark(planted)
     for pattern, lifetime_s in (EXPIRING | KILLED_SUBMISSIONS).items():
         then_s = time.time() - lifetime_s
         for path in federation.folder.glob(pattern):

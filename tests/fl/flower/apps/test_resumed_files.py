@@ -10,7 +10,7 @@ from fl.flower.apps.resume.files import starting_empty
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal import snapshot
 from fl.journal.app_run import FILES, REPLAY, _output_directory
-from server.views.run import _files
+from server.views.run import app_files
 from tests.support.resumed_apps import AppUnderTest, Crash, model
 
 ROUNDS = 6
@@ -101,9 +101,9 @@ def test_files_that_a_replay_does_not_write_again_can_be_downloaded_and_are_back
         app.run()
     kept = {"files.kept/1/checkpoints/once": b"first", "files.kept/2/checkpoints/once": b"second"}
     assert contents(app.files) == EXPECTED
-    assert [file.path for file in _files.walk(app.files)] == sorted({*EXPECTED, *kept})
+    assert [file.path for file in app_files.walk(app.files)] == sorted({*EXPECTED, *kept})
     for path, content in kept.items():
-        assert b"".join(_files.chunks(*_files.open_file(app.files, path))) == content
+        assert b"".join(app_files.chunks(*app_files.open_file(app.files, path))) == content
         assert app.directory / path in snapshot._remaining(app.directory, set(), ROUNDS)
 
 

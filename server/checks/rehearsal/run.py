@@ -1,0 +1,171 @@
+"""Runs a rehearsal's trainings, and prints its answers.
+
+Each process is a new interpreter in a new copy of the bundle, so that it shares neither files nor Python's hash seed
+with another. Models are compared as arrays, so any trainer can be rehearsed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from fl import console
+from fl.config.names import printable
+from fl.errors import ConfigError, TaskError
+from fl.projects import plugins
+from fl.projects.script import is_script
+from fl.runfile import RunConfig
+from fl.system.confinement.task_confinement import Access
+from fl.system.current_task import task_variables
+from fl.system.formatting import one_line
+from server.checks.project.trial import library_path
+from server.checks.rehearsal import confining
+from server.checks.rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
+from server.checks.rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step
+
+_BOOTSTRAP = f"""
+import os, pathlib, pickle, runpy, sys
+path = pathlib.Path(sys.argv.pop(1))
+if access := pickle.loads(path.read_bytes()):
+    from fl.system.confinement import task_confinement
+    task_confinement.enter(access)
+    os.environ["TMPDIR"] = str(path.parent)
+runpy.run_module("{__package__}.site_process", run_name="__main__")
+"""
+"""Confines the process before any library has started a thread."""
+_WORDS = {True: "yes", False: "no", None: "unknown"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Report:
+    """A rehearsal's answers by question, and all warnings, including those that a site would give."""
+
+    answers: dict[str, Answer]
+    warnings: list[str]
+
+    def show(self) -> None:
+        """Print the report to the standard error stream."""
+        for key, answer in self.answers.items():
+            note = f" ({answer.note})" if answer.note else ""
+            console.say(f"rehearsal: {QUESTIONS[key]}: {_WORDS[answer.holds]}{note}")
+        for warning in self.warnings:
+            console.warn(printable(warning))
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the report as plain data."""
+        return {**{key: answer.holds for key, answer in self.answers.items()}, "warnings": self.warnings}
+
+
+def rehearse(config: RunConfig, directory: Path, data: Path) -> Report:
+    """Rehearse the run file in ``directory`` on one site's data.
+
+    Raises:
+        ConfigError: If the run has no training, or the data is missing.
+        TaskError: If the task fails.
+    """
+    if not config.kind.has_rounds:
+        raise ConfigError("--data rehearses a training, but this run has none", hint="try it with fl sim run --data")
+    if not data.is_dir():
+        raise ConfigError(f"--data: {data} is not a directory", hint="name the directory with one site's data")
+    files = plugins._task_files(config.task["name"], directory, config.code)
+    with (
+        tempfile.TemporaryDirectory(prefix="fl-rehearsal-", ignore_cleanup_errors=True) as scratch,
+        confining.access_for(config, directory, data.resolve(), Path(scratch).resolve()) as access,
+    ):
+        rehearsal = _Rehearsal(config, files, directory, data.resolve(), Path(scratch).resolve(), access)
+        if access is None and files:
+            rehearsal.warnings.append(confining.NOT_CONFINED)
+        answers = rehearsal.answers()
+    warnings = [answer.warning for answer in answers.values() if answer.warning]
+    if is_script(config.task["name"]):
+        warnings = [FOR_SCRIPTS.get(warning, warning) for warning in warnings]
+    return Report(answers, list(dict.fromkeys([*warnings, *rehearsal.warnings])))
+
+
+@dataclasses.dataclass
+class _Rehearsal:
+    config: RunConfig
+    files: Mapping[str, bytes]
+    directory: Path
+    data: Path
+    scratch: Path
+    access: Access | None
+    warnings: list[str] = dataclasses.field(default_factory=list)
+
+    def answers(self) -> dict[str, Answer]:
+        first = Step(name="first", start=INITIAL)
+        second = Step(name="second", start=first.name, round=2, seed=2)
+        other_seed = Step(name="other-seed", start=INITIAL, seed=3)
+        resumed = dataclasses.replace(second, name="resumed")
+        reseeded = self._process(other_seed, describes_sets=True)
+        if not reseeded.trainings:
+            restarted = self._process(resumed, describes_sets=True)
+            return about_sets(reseeded.sets, restarted.sets, may_resample=False)
+        kept = self._process(first, second)
+        restarted = self._process(resumed, state_of=first, describes_sets=True)
+        diverted = dataclasses.replace(second, name="diverted", start=HALFWAY)
+        repeated = self._process(Step(name="again", start=INITIAL), diverted)
+        shifted = self._process(Step(name="shifted", start=HALFWAY))
+        trainings = Trainings(
+            first=kept.trainings[0],
+            first_again=repeated.trainings[0],
+            first_from_other_model=shifted.trainings[0],
+            first_with_other_seed=reseeded.trainings[0],
+            second=kept.trainings[1],
+            second_from_other_model=repeated.trainings[1],
+            second_in_new_process=restarted.trainings[0],
+        )
+        return trainings.answers() | about_sets(reseeded.sets, restarted.sets, may_resample=True)
+
+    def _process(self, *steps: Step, state_of: Step | None = None, describes_sets: bool = False) -> OrderOutcome:
+        """Take some steps in a new process. It has no site state, or that of the process that began with a step."""
+        base = self.scratch / steps[0].name
+        order = Order(
+            config=self.config,
+            data=self.data,
+            models=self.scratch,
+            state=(self.scratch / (state_of or steps[0]).name).with_suffix(".state"),
+            steps=steps,
+            describes_sets=describes_sets,
+        )
+        base.with_suffix(".order").write_bytes(pickle.dumps(order))
+        base.with_suffix(".access").write_bytes(pickle.dumps(self.access))
+        bundle = base.with_suffix(".bundle")
+        plugins.write_files(self.files, bundle)
+        variables = task_variables.select(os.environ) if self.access else dict(os.environ)
+        with base.with_suffix(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
+            status = subprocess.run(
+                [sys.executable, "-P", "-c", _BOOTSTRAP, base.with_suffix(".access"), base.with_suffix(".order")],
+                cwd=bundle if self.files else None,
+                env=variables | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                check=False,
+            ).returncode
+        if not base.with_suffix(".outcome").exists():
+            last_line = base.with_suffix(".log").read_text(errors="replace").strip().rpartition("\n")[2]
+            problem = f"the rehearsal's process ended with status {status}: {one_line(last_line, 300) or 'no output'}"
+            raise TaskError(printable(problem), hint=self._hint(""))
+        outcome: OrderOutcome = pickle.loads(base.with_suffix(".outcome").read_bytes())  # noqa: S301  # from the child
+        if outcome.error:
+            raise TaskError(printable(f"in the rehearsal, {outcome.error}"), hint=self._hint(outcome.hint))
+        self.warnings += outcome.warnings
+        return outcome
+
+    def _hint(self, own: str) -> str:
+        hint = own or "fl sim train RUN.toml --data DIR shows the task's output; code.files lists its other files"
+        if is_script(self.config.task["name"]) and (not own or "log" in own):
+            hint = "run the script by hand to see its output; code.files lists its other files"
+        entries = sorted(self.data.glob("[!.]*"))
+        has_trained = (self.scratch / HALFWAY).exists()
+        if entries and all(entry.is_dir() for entry in entries) and not has_trained:
+            hint += f"; if --data has a directory for each site, name one, such as {entries[0]}"
+        return printable(hint)
