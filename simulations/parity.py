@@ -29,7 +29,7 @@ from fl.tasks.base import Site
 from fl.tasks.weights.sent_base.local import with_local_base
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
@@ -166,11 +166,11 @@ def prove(
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task
         task = create_task(config, search_path, agreed)
-        _isolation.follow(task)
+        isolation.follow(task)
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
-        stack.enter_context(_isolation.of_run(config, search_path, task))
+        stack.enter_context(isolation.of_run(config, search_path, task))
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if reused := deployed.reused_scaling:
             journal.append(reused)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from fl import console
 from fl.report.summary import NewWarnings, group_by_message
 from fl.system.text import counted
-from simulations._progress_line import facts as _facts
+from simulations.progress_line import facts as _facts
 from simulations.run import Progress
 
 if TYPE_CHECKING:

@@ -44,12 +44,9 @@ from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.kinds import engine_for
 from fl.workflows.training import Engine
-from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _script_rules, _site_count
-from simulations._inputs import Inputs
-from simulations._progress_line import Progress as Progress
+from simulations import arguments, effects, interruption, more_rounds, progress_line, script_rules, site_count
 from simulations.deployment_note import deployment_note
-from simulations.engine import _isolation
-from simulations.engine._task_errors import as_failed_round
+from simulations.engine import isolation
 from simulations.engine.choose import choose, recorded, write
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import WRITERS
@@ -58,10 +55,13 @@ from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
+from simulations.engine.task_errors import as_failed_round
 from simulations.engine.work import Executor, Model, SimulatedJob
 from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
+from simulations.inputs import Inputs
 from simulations.outcome import SimulatedRun
+from simulations.progress_line import Progress as Progress
 from simulations.scenario import Scenario, _with_stored_keys, is_simulation
 from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
@@ -90,10 +90,10 @@ class _Default(int):
     """A default value, which is distinguishable from the same number given by the caller."""
 
 
-_DEFAULT_SITES = _Default(_arguments.DEFAULT_SITES)
+_DEFAULT_SITES = _Default(arguments.DEFAULT_SITES)
 
 
-@_interrupt.quiet
+@interruption.quiet
 @nvml_check.enabled()
 def simulate(
     what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
@@ -161,9 +161,9 @@ def simulate(
     num_sites = None if sites is _DEFAULT_SITES else sites
     search_path = Path(search_path) if search_path else None
     if directory is not None:
-        _more_rounds.recover(Path(directory))
+        more_rounds.recover(Path(directory))
     scenario, config, search_path = _load_scenario(what, changes, num_sites, data, search_path)
-    directory = _arguments.temporary_directory() if directory is None else Path(directory)
+    directory = arguments.temporary_directory() if directory is None else Path(directory)
     if (stored := scenario.as_stored_in(directory)) is not scenario:
         _log.warning("note: the run in %s keeps its stored keys, which differ from the defaults", directory)
         scenario, config = stored, stored.run_config()
@@ -179,10 +179,10 @@ def simulate(
             code="conflict",
         )
     if is_script(config.task["name"]):
-        _script_rules.check_scenario(scenario, is_on_ray=bool(ray))
+        script_rules.check_scenario(scenario, is_on_ray=bool(ray))
 
     own_task = create_task(config, search_path)
-    with _isolation.of_run(config, search_path, own_task):
+    with isolation.of_run(config, search_path, own_task):
         return _run(
             scenario, config, own_task, directory, search_path, exact=exact, progress=progress, noise=noise, ray=ray
         )
@@ -216,16 +216,16 @@ def _run(
 
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         _check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
-    _site_count.check(config, aggregator, site_names)
+    site_count.check(config, aggregator, site_names)
     if not (directory / EVENTS).exists():  # an interrupted run continues
-        _effects.check_strategy(config, own_task)
+        effects.check_strategy(config, own_task)
 
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
-    warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
-    warnings += _effects.about_sites(scenario, world)
-    if (variables := _isolation.site_variables()) and variables.iterator and len(site_names) > 1:
+    warnings = [*effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
+    warnings += effects.about_sites(scenario, world)
+    if (variables := isolation.site_variables()) and variables.iterator and len(site_names) > 1:
         warnings.append(SHARED_ITERATOR.format(variables.iterator))
-    for note in filter(None, [_effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(site_names))]):
+    for note in filter(None, [effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(site_names))]):
         _log.warning("note: %s", note)  # Python shows no lower level by default
     result_of = partial(_result, directory, config, own_task, search_path)
 
@@ -238,15 +238,15 @@ def _run(
             actors = stack.enter_context(site_actors(ray, scenario, site_task.spec, len(world.population)))
 
         if _differs_only_in_rounds(directory, config):
-            attribute = _more_rounds.find_length_attribute(own_task, world.site(site_names[0]), search_path)
-            warnings += _more_rounds.extend(
+            attribute = more_rounds.find_length_attribute(own_task, world.site(site_names[0]), search_path)
+            warnings += more_rounds.extend(
                 directory, config, inputs, length_attribute=attribute, is_timed=world.is_timed
             )
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
         journal = stack.enter_context(_open(directory, config, virtual, own_task))
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
-        stack.enter_context(_isolation.kept_in(directory))
+        stack.enter_context(isolation.kept_in(directory))
         if journal.state.status != "completed":
             first_site = site_task.spec.pooled[0] if site_task.spec.pooled else _first_site(world)
             inputs.reading.share_caches(own_task, first_site)
@@ -311,7 +311,7 @@ def _load_scenario(
             population["population.sites"] = num_sites
         if data:
             population["population.data"] = Path(data).absolute()
-        scenario, search_path = _arguments.load(what, changes | population, search_path)
+        scenario, search_path = arguments.load(what, changes | population, search_path)
     config = scenario.run_config()
     if isinstance(what, RunConfig) and not changes and what.run.initial_model == config.run.initial_model:
         config = what
@@ -329,14 +329,14 @@ class _SiteTask:
         """See ``fl.protocol.port.Amendable``."""
         self.spec = dataclasses.replace(self.spec, agreed=agreed)
         self.task = self.spec.create_task()
-        _isolation.follow(self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task)
+        isolation.follow(self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task)
 
 
 def _build_world(
     scenario: Scenario, config: RunConfig, own_task: Task, search_path: Path | None
 ) -> tuple[SimulatedWorld, _SiteTask]:
     """Return the simulated sites and their task, which wraps the user's if they poison or pool their data."""
-    with _isolation.trial(own_task):
+    with isolation.trial(own_task):
         world, task = build(scenario, own_task)
     pooled = task.members if isinstance(task, PooledTask) else ()
     spec = WorkerSpec(config, search_path, world.attackers, pooled=pooled)
@@ -380,7 +380,7 @@ def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, 
         check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
         is_custom_task = ":" in config.task["name"]
         if is_custom_task:
-            with _isolation.trial(task), as_failed_round(is_batched=is_batched):
+            with isolation.trial(task), as_failed_round(is_batched=is_batched):
                 rehearse(task, _first_site(world), config.privacy.protects)
     if not (noise or is_batched):
         raise ConfigError(
@@ -393,13 +393,13 @@ def _watching_shared_files(
     task: Task, search_path: Path | None, engine: BaseEngine
 ) -> contextlib.AbstractContextManager[None]:
     """Files are watched only if the task's code may write any, because other programs write to these directories."""
-    from simulations.engine._shared_files import SharedFilesWatch
-    from simulations.engine._variables import Variables
+    from simulations.engine.shared_files import SharedFilesWatch
+    from simulations.engine.variables import Variables
 
     if not Variables(task).names & WRITERS:
         return contextlib.nullcontext()
     folders = {Path.cwd(), search_path or Path.cwd()}
-    return around_sites(SharedFilesWatch(folders, engine.exchange.warn, refuses=bool(_isolation.site_variables())))
+    return around_sites(SharedFilesWatch(folders, engine.exchange.warn, refuses=bool(isolation.site_variables())))
 
 
 def _worker_type(config: RunConfig) -> type[Worker]:
@@ -419,8 +419,8 @@ def _attach_progress(
 ) -> None:
     """Report the run's progress to the caller's function, or else to a notebook."""
     has_steps = config.kind.has_rounds or config.kind.step == "sum"
-    if progress is None and has_steps and journal.state.status != "completed" and _progress_line.is_notebook():
-        progress = stack.enter_context(_progress_line.in_notebook(config.run.name))
+    if progress is None and has_steps and journal.state.status != "completed" and progress_line.is_notebook():
+        progress = stack.enter_context(progress_line.in_notebook(config.run.name))
     if progress:
         journal.listener = ProgressReporter(journal, progress, virtual)
 
@@ -484,10 +484,10 @@ class _Executors:
         # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
         if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
             return self.batched_cohort or self.sequential
-        if scripts := _isolation.script_sites():
-            from simulations.engine import _script_executor
+        if scripts := isolation.script_sites():
+            from simulations.engine import script_executor
 
-            return _script_executor.create(scripts, self.sequential, self.scenario.engine)
+            return script_executor.create(scripts, self.sequential, self.scenario.engine)
         jobs_left = (config.run.rounds - self.journal.state.committed_rounds) * len(jobs)
         factory = ExecutorFactory(self.site_task.task, config.training, self.sequential, model.layout)
         settings = recorded(self.directory, self.scenario.engine)
@@ -542,7 +542,7 @@ def _keeping_finished_rounds(directory: Path, result_of: Callable[[RunState], Si
     except KeyboardInterrupt as interrupt:
         state = load_state(directory)  # the state in memory may have been interrupted within an event
         if state.committed_rounds:
-            _interrupt.attach(interrupt, result_of(state))
+            interruption.attach(interrupt, result_of(state))
         raise
 
 
@@ -616,7 +616,7 @@ def _differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
 def _run_identity(config: RunConfig) -> dict[str, Any]:
     """Return the settings that must not change on resume: of ``[engine]``, only ``isolate_sites``."""
     tables = json.loads(json.dumps(config.to_dict()))
-    tables["isolate_sites"] = _isolation.is_requested(config)
+    tables["isolate_sites"] = isolation.is_requested(config)
     simulation = tables.get("simulation") or {}
     return {**tables, "simulation": {key: simulation[key] for key in simulation if key != "engine"}}
 

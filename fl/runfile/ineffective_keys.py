@@ -1,7 +1,7 @@
 """Finds the keys of a run file that have no effect in their context.
 
 Every key is either in a rule of ``RULES`` or in ``ALWAYS``, and a test fails for a new key that is in neither.
-``simulations._effects`` adds the tables of a scenario. A key is checked if the file has it or, in a stored
+``simulations.effects`` adds the tables of a scenario. A key is checked if the file has it or, in a stored
 configuration that has all keys, if it differs from its default.
 """
 

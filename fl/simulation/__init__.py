@@ -4,9 +4,9 @@ from fl.system import package_loader
 
 package_loader.load("simulations")
 
-from simulations._interrupt import interrupted_run  # noqa: E402
 from simulations.app import simulate_app  # noqa: E402
 from simulations.baselines.run import compare_baselines  # noqa: E402
+from simulations.interruption import interrupted_run  # noqa: E402
 from simulations.outcome import Outcome, SimulatedRun  # noqa: E402
 from simulations.run import simulate  # noqa: E402
 from simulations.scenario import Scenario  # noqa: E402

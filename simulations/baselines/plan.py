@@ -19,7 +19,7 @@ from fl.report.scaling import scaling_warning
 from fl.tasks.base import Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
 from simulations import subsets
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario, Variant
 
@@ -125,7 +125,7 @@ def plan(
     design: Design = "leave-one-site-out" if leave_one_site_out else "test set" if folds is None else "k-fold"
     scenario = scenario.unswept() if folds is None else subsets.with_fold(scenario.unswept(), 0, folds)
     task = create_task(scenario.run_config(), search_path)
-    with _isolation.of_run(scenario.run_config(), search_path, task), _isolation.trial(task):
+    with isolation.of_run(scenario.run_config(), search_path, task), isolation.trial(task):
         scenario, sites = _with_fixed_data(scenario, task)
         _check_design(scenario, task, design)
     empty = Plan(

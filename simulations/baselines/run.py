@@ -17,15 +17,15 @@ from fl.report.summary import group_by_message
 from fl.runfile.ineffective_keys import NO_EFFECT
 from fl.system.gpu import nvml_check
 from fl.tasks.trainer.loop import EvaluationResult
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.ray.connection import RayOptions
 from simulations.outcome import Outcome
 from simulations.scenario import Scenario
 
 if TYPE_CHECKING:
-    from simulations._sweep.pool import Failed
     from simulations.baselines.plan import Plan
     from simulations.baselines.results import Baselines
+    from simulations.sweep.pool import Failed
 
 RUNS = "runs"
 """The subdirectory with one journal per run, which ``fl sim report`` reads as a sweep."""
@@ -77,9 +77,9 @@ def compare_baselines(
         >>> difference = result.differences["federated", "pooled"]                              # doctest: +SKIP
         >>> difference.get("all rows").get("accuracy").interval                                 # doctest: +SKIP
     """
-    from simulations._sweep import run_variants
     from simulations.baselines import evaluation, report
     from simulations.baselines.plan import plan
+    from simulations.sweep import run_variants
 
     directory = Path(directory)
     search_path = None if search_path is None else Path(search_path)
@@ -94,8 +94,8 @@ def compare_baselines(
         arms=arms,
         baseline_settings=baseline_settings,
     )
-    isolated = partial(_isolation.of_run, planned.scenario.run_config(), planned.search_path, planned.task)
-    with data_warnings.collect(), isolated(), _isolation.trial(planned.task):  # the runs report the same warnings
+    isolated = partial(isolation.of_run, planned.scenario.run_config(), planned.search_path, planned.task)
+    with data_warnings.collect(), isolated(), isolation.trial(planned.task):  # the runs report the same warnings
         evaluation.check_data(planned, directory)
     variants = [trial.variant for trial in planned.trials]
     outcomes = run_variants(variants, directory / RUNS, planned.search_path, jobs=jobs, ray=ray, quiet=quiet)
@@ -126,7 +126,7 @@ def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed])
             own_effect = f"population.seed{NO_EFFECT}" if trial.arm == FEDERATED else NO_EFFECT
             warnings[name] = [line for line in outcome.summary.warning_lines() if own_effect not in line]
             try:
-                with _isolation.trial(plan.task):  # a cached test set must not reach another fold
+                with isolation.trial(plan.task):  # a cached test set must not reach another fold
                     for arm, site, tested in evaluation.evaluate_trial(plan, trial, outcome.directory, names):
                         tests[arm][trial.variant.seed][site].append(tested)
                 continue

@@ -17,7 +17,7 @@ from fl.report.formatting import names, plural
 from fl.system.files import timestamped_path
 from fl.system.gpu import nvml_check
 from simulations import sources
-from simulations.commands._options import Overrides, Source
+from simulations.commands.options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_options
 from simulations.commands.sweep import SweepError, parse_seeds
 

@@ -13,10 +13,10 @@ from fl.runfile import options
 from fl.runfile.ineffective_keys import with_task_directions
 from fl.tasks import registry
 from fl.tasks.user_code.outline import of_task
-from simulations import _effects, _site_count
-from simulations._inputs import Inputs
+from simulations import effects, site_count
 from simulations.deployment_note import deployment_note
-from simulations.engine import _isolation
+from simulations.engine import isolation
+from simulations.inputs import Inputs
 from simulations.sources import Source
 from simulations.world.simulated import build
 
@@ -24,21 +24,21 @@ from simulations.world.simulated import build
 def check_scenario(source: Source) -> dict[str, Any]:
     """Validate every variant of a scenario, print their warnings, and return the facts of the run."""
     variants, lines = source.scenario.variants(), dict[str, list[str]]()
-    _effects.check_sweep(variants, source.directory)
+    effects.check_sweep(variants, source.directory)
     for variant in variants:
         scenario = variant.scenario.with_resolved_paths(source.directory)  # also checks the strategy
         task = registry.create(
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
-        with _isolation.of_run(scenario.run_config(), source.directory, task), _isolation.trial(task):
+        with isolation.of_run(scenario.run_config(), source.directory, task), isolation.trial(task):
             world, _ = build(scenario, task)
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
-        _site_count.check(scenario.config, aggregator, world.population.names)
-        _effects.check_strategy(scenario.config, task)
+        site_count.check(scenario.config, aggregator, world.population.names)
+        effects.check_strategy(scenario.config, task)
         with_task_directions(scenario.config, of_task(task))  # refuses a best_by without a direction
-        notes = [_effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(world.population.names))]
-        warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
-        warnings += _effects.about_sites(scenario, world)
+        notes = [effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(world.population.names))]
+        warnings = [*effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
+        warnings += effects.about_sites(scenario, world)
         lines[variant.name] = [f"note: {note}" for note in notes if note]
         lines[variant.name] += [f"warning: {warning}" for warning in warnings]
     for group in group_by_message(lines):

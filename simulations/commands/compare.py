@@ -13,7 +13,7 @@ from fl.commands.options import AsCsv, AsJson
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.report.csv_format import table_csv
-from simulations.commands._options import Direction, Journals, Metric
+from simulations.commands.options import Direction, Journals, Metric
 
 if TYPE_CHECKING:
     from simulations.report.comparison import Comparison

@@ -11,7 +11,7 @@ import typer
 from fl import console
 from fl.commands.options import OpenBrowser
 from fl.report.formatting import plural
-from simulations.commands._options import Direction, Journals, Metric
+from simulations.commands.options import Direction, Journals, Metric
 
 
 def report(

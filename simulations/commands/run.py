@@ -25,13 +25,13 @@ from fl.report.summary import NewWarnings, group_by_message
 from fl.system.files import check_exists
 from fl.system.gpu import nvml_check
 from fl.workflows.analytics import RESULT
-from simulations import _more_rounds, sources
+from simulations import more_rounds, sources
 from simulations import scenario as scenarios
 from simulations.commands import check
-from simulations.commands._options import scenario_names
+from simulations.commands.options import scenario_names
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
-from simulations.engine._task_errors import SiteError, one_line_errors
 from simulations.engine.ray.connection import RayOptions, ray_output
+from simulations.engine.task_errors import SiteError, one_line_errors
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
 from simulations.run import _differs_only_in_rounds, simulate
@@ -144,7 +144,7 @@ def run(
         )
         return
     if not dry_run:
-        _more_rounds.recover(out or Path(what))
+        more_rounds.recover(out or Path(what))
     source = sources.find(what)
     if backend is not None:
         raise ConfigError("--backend is for Flower apps", hint="--mode and --ray-address apply to scenarios")

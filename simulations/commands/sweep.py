@@ -18,13 +18,13 @@ from fl.report.summary import MAX_MESSAGES, group_by_message
 from fl.runfile.sweep import parse_seeds as parse_seeds
 from fl.system.files import timestamped_path
 from fl.system.gpu import nvml_check
-from simulations import _effects, sources
-from simulations._sweep import run_variants
-from simulations._sweep.pool import Failed
-from simulations.commands._options import Overrides, Source
+from simulations import effects, sources
+from simulations.commands.options import Overrides, Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.outcome import ExpectationError, Outcome
 from simulations.scenario import Variant
+from simulations.sweep import run_variants
+from simulations.sweep.pool import Failed
 
 
 class SweepError(FLError):
@@ -79,7 +79,7 @@ def sweep(
         dataclasses.replace(variant, scenario=variant.scenario._with_converted_model())
         for variant in scenario.variants()
     ]
-    _effects.check_sweep(variants, source.directory, is_on_ray=bool(ray))
+    effects.check_sweep(variants, source.directory, is_on_ray=bool(ray))
     try:
         results = run_variants(variants, directory, source.directory, jobs=jobs, ray=ray, quiet=as_json)
     except (KeyboardInterrupt, UnreachableError) as err:

@@ -20,7 +20,7 @@ from typing import Any
 
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.system.files import write_atomic
-from simulations.engine import _isolation, cuda
+from simulations.engine import cuda, isolation
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import Comparison, StateCheck, StatefulError, _LostWarningError
 from simulations.engine.executors import ExecutorFactory, Plan
@@ -206,7 +206,7 @@ class _Trial:
         """Return the plan and the measurements."""
         if self._config.mode == "sequential":
             return Choice(Plan(), "set by engine.mode")
-        with _isolation.trial(self._executors.task):
+        with isolation.trial(self._executors.task):
             return self._try_modes()
 
     def _try_modes(self) -> Choice:

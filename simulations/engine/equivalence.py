@@ -20,7 +20,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.worker.compute import training_config_for
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.work import Executor, Model, SimulatedJob
 
@@ -103,7 +103,7 @@ class StateCheck:
 
     def _check_files(self) -> None:
         """Raise a ``StatefulError`` if an isolated site has written to its working directory."""
-        if path := _isolation.written_file():
+        if path := isolation.written_file():
             raise StatefulError(f"the task may keep state in files (it writes {path})")
 
     def restore(self) -> None:

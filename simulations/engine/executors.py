@@ -12,7 +12,7 @@ from fl.system.machine.portable import cpu_count
 from fl.tasks.base import Task
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime.device import choose, suppress_unused_gpus_warning
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.guard import Fallback, Watched
 from simulations.engine.memory import trim_heap
 from simulations.engine.pool import Pool
@@ -116,7 +116,7 @@ class ExecutorFactory:
 
         task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task
         others: dict[str, object] = dict(global_hooks())
-        if variables := _isolation.site_variables():
+        if variables := isolation.site_variables():
             others["the sites' variables"] = variables.part()
         return Snapshot(task, "task", copies_bytes=copies_bytes, others=others)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from fl.data import data_warnings
 from fl.system.gpu import assigned_gpu
-from simulations.engine._task_errors import LOCATION, TRACEBACK
+from simulations.engine.task_errors import LOCATION, TRACEBACK
 
 LOGGERS = ("fl.disclosure", "fl.aggregation.exchange")
 """The loggers that report a site's error: the first with its traceback, the second with its reason."""

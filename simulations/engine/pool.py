@@ -28,9 +28,9 @@ from fl.protocol.port import Failure, Reply
 from fl.system.machine import forks
 from fl.updates.half_precision import HalfArrays
 from simulations.engine import cuda
-from simulations.engine._worker_pool import Crash, ServedProcess, Worker, WorkerPool
 from simulations.engine.process import ForkServer, WorkerProcess
 from simulations.engine.work import BLOCK, Executor, Model, SimulatedJob, groups
+from simulations.engine.worker_pool import Crash, ServedProcess, Worker, WorkerPool
 
 log = logging.getLogger(__name__)
 

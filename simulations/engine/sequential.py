@@ -13,9 +13,9 @@ from fl.protocol.port import Reply
 from fl.tasks.base import Site
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.worker import Worker
-from simulations.engine import _isolation
-from simulations.engine._task_errors import COUNTS_AS_ZERO, unredacted
+from simulations.engine import isolation
 from simulations.engine.memory import HeapTrimmer
+from simulations.engine.task_errors import COUNTS_AS_ZERO, unredacted
 from simulations.engine.work import Model, ReplyWithState, SimulatedJob
 
 
@@ -58,7 +58,7 @@ def _answer(worker: Worker, job: SimulatedJob, arrays: Arrays | None) -> Reply:
     """Answer a job, and add the task's exception to the reply."""
     with unredacted(job.site) as errors:
         reply = _answer_on_copy(worker, job, arrays)
-    if variables := _isolation.site_variables():
+    if variables := isolation.site_variables():
         variables.end_request(job.site.id)
     if errors and reply.failure and reply.failure.code == "task_failed":
         failure = dataclasses.replace(reply.failure, reason=str(errors[-1].public))

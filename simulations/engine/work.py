@@ -23,8 +23,8 @@ from fl.worker.state_store import Changes, MemoryStore, StateStore
 from fl.worker.state_versions import checkout, overlay
 
 if TYPE_CHECKING:
-    from simulations.engine._task_errors import SiteError
     from simulations.engine.secure_snapshot import SecureSnapshot
+    from simulations.engine.task_errors import SiteError
 
 # Replies are pickled between processes, and a 16-bit update holds functions that cannot be.
 copyreg.pickle(HalfArrays, lambda arrays: (HalfArrays, (arrays.layout, arrays.bits_P, arrays.kind)))

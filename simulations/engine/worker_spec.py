@@ -13,7 +13,7 @@ from fl.system.current_task import command_line
 from fl.tasks import hub, registry
 from fl.tasks.base import Site, Task
 from fl.tasks.registry.comparison import with_overrides
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.pooled import PooledTask
 
@@ -23,7 +23,7 @@ def create_task(config: RunConfig, search_path: Path | None, agreed: Mapping[str
     if search_path and ":" in config.task["name"]:
         user_packages.add_project(search_path)
     table = hub.with_downloaded_models(config.task, search_path or Path.cwd())
-    is_isolated = _isolation.is_requested(config)
+    is_isolated = isolation.is_requested(config)
     if is_isolated and search_path:
         search_path = search_path.absolute()  # the base of the task's paths
     with command_line.hidden(is_isolated):

@@ -49,8 +49,8 @@ from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
-from simulations.engine import _isolation
-from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
+from simulations.engine import isolation
+from simulations.engine.task_errors import COUNTS_AS_ZERO, describe, unredacted
 from simulations.engine.work import Model, ReplyWithState, SimulatedJob
 from simulations.scenario import Scenario
 from simulations.world.attacks import PoisonedTask
@@ -195,7 +195,7 @@ class BatchedCohort:
 
     def _end_requests(self, sites: Sequence[str]) -> None:
         """Drop the sites' own variables, and so also the records whose readers have set them."""
-        variables = _isolation.site_variables()
+        variables = isolation.site_variables()
         if variables and variables.has_site_values:
             self._cached_read.cache_clear()
             for name in sites:
@@ -232,7 +232,7 @@ class BatchedCohort:
 
         site_records = [self._records(name, request.round) for name in survivors]
         by_part = list(zip(*site_records, strict=True))
-        variables = _isolation.site_variables()
+        variables = isolation.site_variables()
         knows_site = "current_site" in self._used_names or bool(variables and variables.has_site_values)
         if self._is_built_in or (not knows_site and all(map(_are_alike, by_part))):
             return sum_at(survivors[0], [_joined(part) for part in by_part], request.seed)

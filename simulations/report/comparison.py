@@ -12,7 +12,7 @@ from fl.metrics import direction_hint, direction_of, reported_name
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
 from fl.system.json_types import to_json_types
-from simulations.report import _folds
+from simulations.report import cross_validation
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
@@ -207,7 +207,7 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
 
 def as_dict(comparison: Comparison) -> dict[str, Any]:
     """Return the comparison as JSON-compatible data, in which numbers are finite or ``None``."""
-    folds = [dataclasses.asdict(it) for it in _folds.combine(comparison.variants, comparison.metrics)]
+    folds = [dataclasses.asdict(it) for it in cross_validation.combine(comparison.variants, comparison.metrics)]
     return {
         "metric": comparison.metric,
         "place": comparison.place,

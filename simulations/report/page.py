@@ -12,7 +12,7 @@ from fl.report.facts import Facts
 from fl.report.render import page, view
 from fl.report.render.charts import Chart
 from fl.report.render.view import ConfigRow, Tile
-from simulations.report import _folds, curves, tables
+from simulations.report import cross_validation, curves, tables
 from simulations.report.comparison import Comparison, seeds_of
 from simulations.report.concerns import concerns, run_name
 from simulations.report.curves import MAX_CURVES, PlottedVariants, panels, spread
@@ -45,7 +45,7 @@ def render(comparison: Comparison, *, title: str) -> str:
         variant_table=tables.variant_table(comparison),
         best=None if folds else comparison.best,  # the best fold is only the easiest
         folds=folds,
-        folds_note=_folds.NOTE,
+        folds_note=cross_validation.NOTE,
         is_simulated=any(trial.facts.config.get(SIMULATION) for trial in trials),
         curves=[
             (name, place, [panel.chart() for panel in panels(drawn, place, name)])
@@ -81,7 +81,7 @@ def tiles(comparison: Comparison) -> list[Tile]:
         formatting.plural(len(seeds_of(comparison.lines)), "seed"),
     )
     found = [Tile("runs", formatting.count(len(trials)), ", ".join(kinds))]
-    if best and metric and not _folds.combine(comparison.variants, comparison.metrics):
+    if best and metric and not cross_validation.combine(comparison.variants, comparison.metrics):
         best_label = best.variant.label if len(comparison.lines) > 1 else ""
         share = partial(formatting.metric, metric)
         found.append(

@@ -13,7 +13,7 @@ from fl.report import formatting
 from fl.report.best_round import BestRound
 from fl.runfile.ineffective_keys import NO_EFFECT
 from simulations.outcome import PERSONALISED
-from simulations.report import _folds, phrases
+from simulations.report import cross_validation, phrases
 from simulations.report.comparison import Comparison
 from simulations.report.concerns import _selection, run_name
 from simulations.report.reach import THRESHOLDS, reached
@@ -103,18 +103,18 @@ def _print_tables(comparison: Comparison) -> None:
     if folds := _folds_table(comparison):
         console.print_text("")
         console.print_table(folds.columns, folds.rows)
-        console.say(f"note: {_folds.NOTE}")
+        console.say(f"note: {cross_validation.NOTE}")
     for concern in _selection(comparison):
         console.say(f"note: {concern.what}: {concern.why}")
 
 
 def _folds_table(comparison: Comparison) -> Table | None:
     """Return one row for each cross-validation."""
-    found = _folds.combine(comparison.variants, comparison.metrics)
+    found = cross_validation.combine(comparison.variants, comparison.metrics)
     if not found:
         return None
     names = dict.fromkeys(name for it in found for name in it.metrics)
-    metrics = sorted(names, key=lambda name: name != comparison.metric)[: _folds.MAX_METRICS]
+    metrics = sorted(names, key=lambda name: name != comparison.metric)[: cross_validation.MAX_METRICS]
     differences = [name for name in metrics if any(name in it.differences for it in found)]
     columns = ["folds combined", "folds", "seeds", *metrics, *(f"{name} minus local" for name in differences)]
     rows = []

@@ -22,8 +22,8 @@ from fl.protocol.hours import Spans
 from fl.protocol.operations import _COMPARE_BASELINE, _TRAIN_BASELINE, InitialStep, asks_for_update, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
-from simulations.engine._task_errors import SiteErrors
 from simulations.engine.site_stores import SiteStores
+from simulations.engine.task_errors import SiteErrors
 from simulations.engine.work import Executor, Model, ReplyWithState, SimulatedJob
 from simulations.world.clock import VirtualTime
 

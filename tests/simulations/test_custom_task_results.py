@@ -16,11 +16,11 @@ from fl.tasks.per_example.records import Records
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.user_code import outline as outline_module
 from simulations import Scenario, simulate
-from simulations._sweep import run_variants
 from simulations.outcome import Outcome
 from simulations.report.comparison import compare
 from simulations.report.find import find
 from simulations.report.tables import comparison_table
+from simulations.sweep import run_variants
 from tests.support.errors import raises_error
 
 SOURCE = """

@@ -11,7 +11,7 @@ from fl.runfile import ineffective_keys as run_effects
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from server.commands.run.run_check import check
-from simulations import Scenario, _effects, simulate
+from simulations import Scenario, effects, simulate
 from simulations.run import create_task
 from simulations.scenario import shipped
 from simulations.sources import settings
@@ -69,7 +69,7 @@ def scenario_with(*texts):
 
 
 def without_effect(scenario):
-    warnings = _effects.warnings(scenario, registry.create("digits", {}))
+    warnings = effects.warnings(scenario, registry.create("digits", {}))
     return [warning.partition(run_effects.NO_EFFECT)[0] for warning in warnings]
 
 
@@ -83,10 +83,8 @@ def all_keys():
 
 
 def test_every_key_either_has_a_rule_or_is_listed_as_always_used():
-    ruled = {key for rule in _effects.RULES for key in rule.keys.split()}
-    always = {
-        f"{table}.{key}" for table, keys in (run_effects.ALWAYS | _effects.ALWAYS).items() for key in keys.split()
-    }
+    ruled = {key for rule in effects.RULES for key in rule.keys.split()}
+    always = {f"{table}.{key}" for table, keys in (run_effects.ALWAYS | effects.ALWAYS).items() for key in keys.split()}
     assert not ruled & always
     assert ruled | always == all_keys()
 
@@ -112,7 +110,7 @@ def test_built_in_scenarios_and_their_stored_form_have_no_such_key(name):
     scenario = Scenario.from_file(shipped()[name])
     assert without_effect(scenario) == without_effect(Scenario.from_dict(scenario.to_dict())) == []
     if scenario.hostile:
-        assert _effects.about_sites(scenario, build(scenario, create_task(scenario.config, None))[0]) == []
+        assert effects.about_sites(scenario, build(scenario, create_task(scenario.config, None))[0]) == []
 
 
 def test_switching_personalisation_on_again_keeps_its_keys():

@@ -9,7 +9,7 @@ from torch.utils.data import TensorDataset
 import fl
 from fl import cli
 from fl.journal.event_log import load_state
-from simulations.report import _folds, compare
+from simulations.report import compare, cross_validation
 from tests.support import evidence
 
 SLICES = 5
@@ -130,7 +130,7 @@ def test_folds_are_combined_by_their_rows_and_an_early_stop_is_noted(tmp_path, c
     assert "2 runs stopped early" in printed.err
     assert "all folds" in printed.out
     comparison = compare(tmp_path / "sweep")
-    (combined,) = _folds.combine(comparison.variants, comparison.metrics)
+    (combined,) = cross_validation.combine(comparison.variants, comparison.metrics)
     states = [load_state(trial.directory) for trial in comparison.trials]
     last = [state.rounds[state.committed_rounds].evaluated["sites"] for state in states]
     expected = np.average([it.metrics["loss"] for it in last], weights=[it.num_examples for it in last])

@@ -17,11 +17,11 @@ from multiprocessing.connection import Connection
 
 from flwr.app import Context
 
-from simulations.engine._worker_pool import Crash, ServedProcess, WorkerPool
 from simulations.engine.flower.client import Answer, Client, NodeJob, crashed
 from simulations.engine.flower.contexts import Contexts
 from simulations.engine.flower.sequential import has_expired
 from simulations.engine.process import ForkServer
+from simulations.engine.worker_pool import Crash, ServedProcess, WorkerPool
 
 MAX_CRASHES = 3
 """Worker crashes after which a message gets an error reply."""

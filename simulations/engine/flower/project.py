@@ -20,7 +20,7 @@ from fl.errors import ConfigError, InputError
 from fl.flower.apps.exits import handling_exit
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
-from simulations.engine._imports import local_modules
+from simulations.engine.imports import local_modules
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

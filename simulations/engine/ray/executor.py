@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from fl.errors import ConfigError, ProcessError
 from fl.protocol.port import Failure, Reply
 from fl.system.text import counted
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.choose import Choice
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import StateCheck, StatefulError
@@ -96,7 +96,7 @@ def choose_on_ray(
         config = dataclasses.replace(config, mode="sequential")
     is_timed = config.mode in ("auto", "vectorised") and not jobs[0].store
     trial_jobs = list(jobs) if is_timed else [jobs[0].by_value()]
-    if (variables := _isolation.site_variables()) and variables.own_name:  # an actor's sites would share it
+    if (variables := isolation.site_variables()) and variables.own_name:  # an actor's sites would share it
         choice = Choice(Plan(), f"the task keeps Python-side state in {variables.own_name}", is_fallback=True)
     else:
         choice = _run_trial(actors, Broadcast(0, spec, Plan(), model), config, trial_jobs, left, exact, actors.limit)

@@ -17,7 +17,7 @@ from fl.errors import FLError
 from fl.policy.owner_policy import OPEN
 from fl.protocol.port import Reply
 from fl.worker.worker import Worker
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.choose import Choice, as_plain_training, choose
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import StateCheck, StatefulError
@@ -116,7 +116,7 @@ class SiteActor(ActorBase):
                 executors.actors = actors
                 return choose(dataclasses.replace(config, workers=1), executors, jobs, model, left=left, exact=exact)[1]
             state = StateCheck(executors)
-            if state.writer and (config.mode == "sequential" or _isolation.has_directories()):
+            if state.writer and (config.mode == "sequential" or isolation.has_directories()):
                 raise StatefulError(f"the task may keep state in files (its code uses {state.writer})")
             _warm_up(state, jobs[0], model)
             state._check_files()  # a site's next job may go to another actor
@@ -152,7 +152,7 @@ class SiteActor(ActorBase):
         if self._executors is None:
             spec = broadcast.spec
             search_path = self.search_path or spec.search_path
-            self._isolation.enter_context(_isolation.of_run(spec.config, search_path))  # for the actor's life
+            self._isolation.enter_context(isolation.of_run(spec.config, search_path))  # for the actor's life
             task, training = dataclasses.replace(spec, search_path=search_path).create_task(), spec.config.training
             sequential = Sequential(partial(Worker, task, training, policy=OPEN))
             self._executors = _ActorExecutors(task, training, sequential, broadcast.model.layout)

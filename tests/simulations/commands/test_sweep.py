@@ -20,8 +20,8 @@ from fl import cli
 from fl.errors import ConfigError
 from fl.journal.event_log import load_state
 from simulations import Scenario, simulate
-from simulations._sweep.pool import core_shares
 from simulations.commands.sweep import parse_seeds
+from simulations.sweep.pool import core_shares
 from tests.support.waiting import wait_until
 
 FL = str(Path(sys.executable).with_name("fl"))

@@ -9,10 +9,10 @@ import pytest
 from fl import cli
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
-from simulations._sweep import ray as sweep_ray
 from simulations.engine.ray.actors import Resources
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.ray.environment import Environment, fingerprint, imported_files
+from simulations.sweep import ray as sweep_ray
 from tests.support import ray_cluster, task_projects
 from tests.support.suite import tiers
 from tests.support.task_projects import write

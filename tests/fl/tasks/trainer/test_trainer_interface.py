@@ -17,7 +17,7 @@ from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Initialise
 from fl.protocol.port import Request
 from fl.worker.worker import Worker
-from simulations import _arguments
+from simulations import arguments
 from simulations.baselines.run import compare_baselines
 from tests.fl.tasks.trainer.numpy_task import GradientDescent, Regression, examples, stacked
 
@@ -105,7 +105,7 @@ def test_a_stated_weight_is_refused_instead_of_ignored(tmp_path):
 @pytest.mark.extended
 def test_the_baselines_use_the_trainer(tmp_path):
     changes = SETTINGS | {"run.rounds": ROUNDS, "population.sites": 2}
-    scenario, search_path = _arguments.load(Regression(), changes, None)
+    scenario, search_path = arguments.load(Regression(), changes, None)
     result = compare_baselines(scenario, tmp_path, seeds=[1], search_path=search_path)
     inputs, targets = pooled(result.sites, "evaluation")
     expected = np.mean((inputs @ pooled_descent(result.sites) - targets) ** 2)
@@ -132,7 +132,7 @@ class WithExtras(Regression):
 
 @pytest.mark.extended
 def test_the_baselines_add_nothing_that_the_trainer_lacks(tmp_path):
-    scenario, search_path = _arguments.load(WithExtras(), {"run.rounds": 1, "population.sites": 2}, None)
+    scenario, search_path = arguments.load(WithExtras(), {"run.rounds": 1, "population.sites": 2}, None)
     result = compare_baselines(scenario, tmp_path, seeds=[1], search_path=search_path)
     assert list(result.arms["federated"]["all rows"]) == ["loss"]
 

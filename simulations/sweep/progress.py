@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from fl import console
 from fl.metrics import loss_name
-from simulations._sweep.pool import Failed, RunEvent
 from simulations.outcome import Outcome
 from simulations.progress import bars
 from simulations.run import Progress
+from simulations.sweep.pool import Failed, RunEvent
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bars

@@ -31,11 +31,11 @@ from fl.tasks.data import fingerprints
 from fl.tasks.registry import naming
 from fl.tasks.registry.naming import MEMORY
 from fl.tasks.user_code import outline
-from simulations import _imported_code, _site_data
-from simulations._site_data import digest
-from simulations.engine import _isolation
-from simulations.engine._imports import imports_of, local_modules, module_file
+from simulations import imported_code, site_data
+from simulations.engine import isolation
+from simulations.engine.imports import imports_of, local_modules, module_file
 from simulations.scenario import Scenario
+from simulations.site_data import digest
 from simulations.world.population import site_paths
 
 FILE = "inputs.json"
@@ -72,7 +72,7 @@ class Inputs:
 
     digests: Mapping[str, str]
     warnings: tuple[str, ...]
-    reading: _site_data.Reading
+    reading: site_data.Reading
     files: _DataFiles
 
     @classmethod
@@ -99,13 +99,13 @@ class Inputs:
             module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
             if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
                 digests["strategy"], digests["strategy_modules"] = _code_digests(found)
-        reading = _site_data.Reading()
+        reading = site_data.Reading()
         warnings = []
         if is_custom := bool(outline.custom_classes(task)):
             digests["task"], digests["task_modules"] = _code_digests(type(task))
-            with _isolation.of_run(scenario.run_config(), search_path, task):
-                reading = _site_data.read(scenario, task)
-                warnings = _site_data.check(reading, scenario)
+            with isolation.of_run(scenario.run_config(), search_path, task):
+                reading = site_data.read(scenario, task)
+                warnings = site_data.check(reading, scenario)
             if sets := [(site, it.stored) for site, it in reading.sites.items()]:
                 digests["datasets"] = digest(sets)
         files = _DataFiles.of(scenario, task)  # after the readers, which may have written their caches
@@ -207,7 +207,7 @@ def _check_site_files(scenario: Scenario, task: Task, files: _DataFiles) -> list
             return []
         problem = "all simulated sites would run the same command, and so read the same data"
         raise ConfigError(problem, hint="use {data} or {site} in task.arguments", code="conflict", key="task.arguments")
-    return _site_data.check_copies(files.site_digests(), "check population.data", is_certain=True)
+    return site_data.check_copies(files.site_digests(), "check population.data", is_certain=True)
 
 
 def _path_digest(files: _Files) -> str:
@@ -246,7 +246,7 @@ def _held_digest(data: Any) -> str:
         settings = [getattr(data, name, None) for name in ("batch_size", "drop_last", "collate_fn")]
         settings += [type(sampler), type(getattr(data, "batch_sampler", None))]
         drawn = fingerprints._digest([getattr(sampler, name, None) for name in ("indices", "weights", "num_samples")])
-        return digest([_values_digest(settings), drawn, _site_data.dataset_digest(dataset_of(data))])
+        return digest([_values_digest(settings), drawn, site_data.dataset_digest(dataset_of(data))])
     return ""
 
 
@@ -281,7 +281,7 @@ def _code_digests(cls: type) -> tuple[str, str]:
             paths |= local_modules(root, [name], skipped=outline.OWN_PACKAGES)
     on_disk = digest(sorted(sources.items()))
     all_on_disk = digest((name, paths[name].read_bytes()) for name in sorted(paths))
-    _imported_code.check(paths)
+    imported_code.check(paths)
     is_built = hasattr(cls, "_held_data")  # by from_datasets, whose arguments no file determines
     in_memory = (definition for definition in definitions if is_built or definition.__module__ not in sources)
     parts = [part for definition in in_memory for part in _content(definition)]

@@ -18,12 +18,12 @@ from fl.tasks.base import Site, Task
 from fl.tasks.data import fingerprints
 from fl.tasks.data.loading import loaders
 from fl.tasks.interface.site import use_site
-from simulations.engine import _isolation
+from simulations.engine import isolation
 from simulations.engine.process import is_fork_safe, run_in_child
 from simulations.scenario import Scenario
 
 if TYPE_CHECKING:
-    from simulations.engine._sharing import Sharing
+    from simulations.engine.shared_caches import Sharing
 
 MAX_SITES, MAX_EXAMPLES = 16, 256
 """A custom task's datasets are read at this many sites; of one that loads examples one by one, this many are read."""
@@ -60,7 +60,7 @@ class Reading:
 
     def share_caches(self, task: Task, site: Site) -> None:
         """Prepare this process for the run, with one site's data."""
-        if self.sharing and (variables := _isolation.site_variables()):
+        if self.sharing and (variables := isolation.site_variables()):
             with _quietly():
                 self.sharing.apply(variables, site, lambda site: _read_site(task, site))
 
@@ -72,7 +72,7 @@ def read(scenario: Scenario, task: Task) -> Reading:
     from fl.tasks.user_code.snapshots.walk import Snapshot
     from simulations.engine.executors import TRIAL_COPIES_BYTES
 
-    with _isolation.trial(task):
+    with isolation.trial(task):
         if is_fork_safe():
             try:
                 return run_in_child(lambda: _read_here(scenario, task))
@@ -98,7 +98,7 @@ def check(reading: Reading, scenario: Scenario) -> list[str]:
     if scenario.population.examples:  # sampled sites may coincide
         return warnings
     trained = {site: data.training for site, data in reading.sites.items() if data.training.whole}
-    variables = _isolation.site_variables()
+    variables = isolation.site_variables()
     # Such a task's datasets may be mere indices into data that its training finds by the site.
     may_differ = bool(variables and "current_site" in variables.names) or bool(
         reading.sharing and reading.sharing.own_name
@@ -139,14 +139,14 @@ def check_copies(by_site: Mapping[str, object], fix: str, *, is_certain: bool) -
 
 
 def _read_here(scenario: Scenario, task: Task) -> Reading:
-    from simulations.engine import _sharing
+    from simulations.engine import shared_caches
 
     sharing = None
     with _quietly():
         population = scenario.create_population(task)
         sites = [population.site(name) for name in population.names[:MAX_SITES]]
-        if variables := _isolation.site_variables():
-            found, sharing = _sharing.read_sites(task, variables, sites, lambda site: _read_site(task, site))
+        if variables := isolation.site_variables():
+            found, sharing = shared_caches.read_sites(task, variables, sites, lambda site: _read_site(task, site))
         else:
             found = {}
             for site in sites:
@@ -194,7 +194,7 @@ def _digests(dataset: Any) -> Digests:
     import torch
 
     from fl.tasks.runtime.determinism import deterministic
-    from simulations.engine._sharing import digest_of
+    from simulations.engine.shared_caches import digest_of
 
     if not (stored := dataset_digest(dataset)):
         return Digests("", "")

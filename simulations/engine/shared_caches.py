@@ -19,8 +19,8 @@ import torch
 
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.site import use_site
-from simulations.engine import _isolation
-from simulations.engine._site_variables import Changes, Entry, SiteVariables
+from simulations.engine import isolation
+from simulations.engine.site_variables import Changes, Entry, SiteVariables
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ def read_sites(
     def differences(start: Changes) -> set[Entry | None]:
         """Return the values that sites get otherwise if they start with these; ``None`` stands for their data."""
         found: set[Entry | None] = set()
-        with _isolation.trial(task):  # without the files that they have written
+        with isolation.trial(task):  # without the files that they have written
             for site, expected in alone[: COMPARED_SITES - 1]:
                 outcome = outcome_at(site, start)
                 entries = {*expected.digests, *outcome.digests}

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 
 from fl.protocol.port import Reply
 from fl.tasks.script import loaded_script
-from simulations.engine._scripts import ScriptSites
 from simulations.engine.config import EngineConfig
+from simulations.engine.scripts import ScriptSites
 from simulations.engine.work import Executor, Model, SimulatedJob
 
 

@@ -1,6 +1,6 @@
 """``engine.isolate_sites``: no command-line arguments, and each site's own variables and working directory.
 
-Every engine runs a site's code inside ``use_site``, which changes to that site's directory and ``_site_variables``
+Every engine runs a site's code inside ``use_site``, which changes to that site's directory and ``site_variables``
 while ``of_run`` or ``trial`` is active. A directory starts as a copy of the files that ``[code]`` would send. As at a
 deployed site, a task does not find what its training has written there in an earlier request.
 """
@@ -35,8 +35,8 @@ from fl.tasks.registry.naming import MEMORY
 from fl.tasks.runtime import scratch, work_directory
 
 if TYPE_CHECKING:
-    from simulations.engine._scripts import ScriptSites
-    from simulations.engine._site_variables import SiteVariables
+    from simulations.engine.scripts import ScriptSites
+    from simulations.engine.site_variables import SiteVariables
 
 DIRECTORY = "site-files"
 """The sites' working directories, inside a simulation's journal."""
@@ -170,7 +170,7 @@ def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None
             if config.code and config.code._needs_work_directory:
                 project = dataclasses.replace(project, work_directories=set())
             if is_script(name):
-                from simulations.engine._scripts import ScriptSites
+                from simulations.engine.scripts import ScriptSites
 
                 workers = (config.simulation or {}).get("engine", {}).get("workers")
                 may_stay = bool(config.run.keep_loaded) and not config.privacy
@@ -184,7 +184,7 @@ def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None
 @contextlib.contextmanager
 def _separating(task: Task, *, may_stay: bool) -> Iterator[None]:
     import_torch()
-    from simulations.engine._site_variables import SiteVariables
+    from simulations.engine.site_variables import SiteVariables
 
     variables = SiteVariables(task, may_stay=may_stay)
     token = _variables.set(variables)
@@ -232,7 +232,7 @@ def _in_other_directories(task: Task) -> Iterator[None]:
         return
     variables = None
     if current[0].scripts is None:  # a script's variables are in its own process
-        from simulations.engine._variables import Variables
+        from simulations.engine.variables import Variables
 
         variables = Variables(task)
     with _scratch() as root, _using(current[0], root):

@@ -25,8 +25,8 @@ from types import FrameType
 from fl.errors import FLError
 from fl.system.machine.portable import CPU_LIMIT_VARIABLE, allowed_cpus, cpu_count, pin_to_cpus
 from simulations import sources
-from simulations.engine._worker_pool import Crash, WorkerPool
 from simulations.engine.process import WorkerProcess
+from simulations.engine.worker_pool import Crash, WorkerPool
 from simulations.outcome import Outcome
 from simulations.run import Progress, simulate
 from simulations.scenario import Scenario

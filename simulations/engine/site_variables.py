@@ -4,7 +4,7 @@ A snapshot holds the values from before the run. Whenever another site's code st
 set aside and reset, and that site's own are put back. The code outside the sites, such as the centre's evaluation, has
 its own values too. A task that changes nothing costs one comparison for each switch, and no memory for each site.
 
-``_sharing`` finds the caches that every site fills alike, which then become part of the snapshot.
+``shared_caches`` finds the caches that every site fills alike, which then become part of the snapshot.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ class SiteVariables:
             part.restore()
         self._clear_own_caches()
 
-    # ---- for ``_sharing`` ----
+    # ---- for ``shared_caches`` ----
 
     def entries(self) -> dict[Entry, object]:
         """Return the values that the current site has changed."""

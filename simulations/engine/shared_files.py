@@ -20,7 +20,7 @@ from typing import Any
 from fl.errors import FaultError
 from fl.tasks.base import Site
 from fl.tasks.runtime import scratch
-from simulations.engine import _isolation
+from simulations.engine import isolation
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class SharedFilesWatch:
         """Return the files' modification times, without those of logs and of the user's editor."""
         times_ns = {}
         for folder in self._folders:
-            for entry in _isolation.entries_below(folder):
+            for entry in isolation.entries_below(folder):
                 with contextlib.suppress(OSError):
                     if entry.is_file() and not entry.name.endswith((".py", ".ipynb", ".log", ".out")):
                         times_ns[entry.path] = entry.stat().st_mtime_ns

@@ -10,15 +10,15 @@ from fl import console
 from fl.errors import JournalError
 from fl.journal.event_log import EVENTS, load_state
 from fl.system.machine.portable import cpu_count
-from simulations import _effects, sources
-from simulations._inputs import Inputs
-from simulations._sweep.pool import Failed, Run, execute_runs
-from simulations._sweep.progress import show_progress
+from simulations import effects, sources
 from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.engine.worker_spec import create_task
+from simulations.inputs import Inputs
 from simulations.outcome import Outcome
 from simulations.run import Progress
 from simulations.scenario import Scenario, Variant
+from simulations.sweep.pool import Failed, Run, execute_runs
+from simulations.sweep.progress import show_progress
 
 
 def run_variants(
@@ -47,7 +47,7 @@ def run_variants(
     runs = {variant.name: _run(variant, directory, search_path) for variant in variants if variant.name not in results}
     if results and not quiet:
         console.say(f"{len(results)} of {len(variants)} runs are already complete")
-    notes = (_effects.privacy_note(variant.scenario) for variant in variants)
+    notes = (effects.privacy_note(variant.scenario) for variant in variants)
     for note in () if quiet else filter(None, dict.fromkeys(notes)):
         console.say(f"note: {note}")
     sources.warn_about_scaling(run.scenario for run in runs.values())
@@ -99,7 +99,7 @@ def _execute_with_progress(
     names, results = list(runs), {}
     rounds = {name: run.scenario.config.run.rounds * run.scenario.config.kind.has_rounds for name, run in runs.items()}
     if ray:
-        from simulations._sweep.ray import execute_runs_on_ray
+        from simulations.sweep.ray import execute_runs_on_ray
 
         events = execute_runs_on_ray([*runs.values()], ray, jobs)
     else:

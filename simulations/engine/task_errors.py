@@ -20,7 +20,7 @@ from fl.protocol.operations import CountClasses, computes, operation_of
 from fl.protocol.port import Request
 from fl.tasks.base import Site, Task
 from fl.tasks.user_code.outline import OWN_PACKAGES
-from simulations.engine import _isolation
+from simulations.engine import isolation
 
 TRACEBACK, LOCATION = "Traceback (most recent call last):\n", " (at "
 COUNTS_AS_ZERO = "with [privacy], what the task fails on contributes nothing to the model"
@@ -44,7 +44,7 @@ def describe(err: BaseException, site: Site | None = None) -> SiteError:
     text = text if len(text) <= MAX_LENGTH else textwrap.shorten(text, MAX_LENGTH)
     if stack:
         text += f"{LOCATION}{Path(stack[-1].filename).name}:{stack[-1].lineno}, in {stack[-1].name})"
-    hint = _isolation.missing_file_hint(err) or hint
+    hint = isolation.missing_file_hint(err) or hint
     if site and site.data_dir is None and any("data_dir" in frame.f_code.co_names for frame, _ in own):
         hint = hint or "site.data_dir is None; set population.data to a directory with one directory for each site"
     has_reason = isinstance(err, FLError) and (err.public or err.is_public)

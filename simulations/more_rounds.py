@@ -26,8 +26,8 @@ from fl.tasks.base import Task
 from fl.tasks.interface.site import Site, use_site
 from fl.tasks.user_code import outline
 from fl.workflows import complete_model
-from simulations import _inputs
-from simulations.engine._imports import local_modules, module_file
+from simulations import inputs
+from simulations.engine.imports import local_modules, module_file
 
 NEW_RUN_HINT = "use a new directory; run.initial_model can start that run from this one's model"
 
@@ -40,7 +40,7 @@ def recover(directory: Path) -> None:
 
 
 def extend(
-    directory: Path, config: RunConfig, inputs: _inputs.Inputs, *, length_attribute: str, is_timed: bool
+    directory: Path, config: RunConfig, inputs: inputs.Inputs, *, length_attribute: str, is_timed: bool
 ) -> list[str]:
     """Give a journal the number of rounds of ``config``, which is otherwise its own, and return warnings.
 

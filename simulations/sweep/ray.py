@@ -18,12 +18,12 @@ from typing import Any
 
 from fl.errors import FLError, JournalError, StorageError
 from fl.journal.event_log import EVENTS, Journal, load_state
-from simulations._sweep.pool import EXIT_GRACE_S, Failed, Run, RunEvent, RunWorker, crash_of
 from simulations.engine.ray.actors import ATTEMPTS, POLL_S, Actor, ActorBase, ActorLostError, Actors, Resources
 from simulations.engine.ray.connection import RayOptions, connected
 from simulations.engine.ray.environment import Environment
 from simulations.engine.worker_spec import create_task
 from simulations.outcome import Outcome
+from simulations.sweep.pool import EXIT_GRACE_S, Failed, Run, RunEvent, RunWorker, crash_of
 
 BLOCK_BYTES = 16 << 20
 """Journals are transferred in blocks of about this size, so that they need not fit in memory."""
