@@ -137,7 +137,7 @@ class ServingSettings:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _ConsoleSettings:
+class ConsoleSettings:
     """The owner's console."""
 
     enabled: bool = False
@@ -321,7 +321,7 @@ class SiteFile:
     notify: Mapping[str, object] | None = None
     """[Notifications to the owner](../how-to/notify-the-owner.md) by e-mail or webhook; unset sends none."""
 
-    console: _ConsoleSettings = dataclasses.field(default_factory=_ConsoleSettings)
+    console: ConsoleSettings = dataclasses.field(default_factory=ConsoleSettings)
     """The [owner's console](../how-to/use-the-owners-console.md). Relative paths start at the state directory."""
 
     def __post_init__(self) -> None:
@@ -457,7 +457,7 @@ class Home:
     app_state = _Entry("app-state")
     kept_replies = _Entry("kept-replies")
     """Directory of the stored state and replies of Flower apps."""
-    _bases = _Entry("bases")
+    bases = _Entry("bases")
     site_state = _Entry("site-state")
     """Directory of the state that the tasks of run files keep between rounds."""
     inbox = _Entry("inbox")

@@ -92,7 +92,7 @@ class PersonalModel:
             )
         check_exists(code)
         if self.home:
-            table = sent_base.relocated(table, self.home._bases)
+            table = sent_base.relocated(table, self.home.bases)
         return registry.create(table["name"], options(table), search_path=code.resolve() if code else None)
 
     def evaluate(self, code: Path | None) -> EvaluationResult:
@@ -166,15 +166,15 @@ class PersonalModel:
 
 def at_site(home: Home) -> list[PersonalModel]:
     """Return a site's models, the newest first."""
-    return [model for model in _runs(home, None) if _has_model(model.stored)]
+    return [model for model in runs(home, None) if _has_model(model.stored)]
 
 
 def in_simulation(journal: Path) -> list[PersonalModel]:
     """Return the models of a simulation's sites, in site order."""
-    return [model for model in _runs(None, journal) if _has_model(model.stored)]
+    return [model for model in runs(None, journal) if _has_model(model.stored)]
 
 
-def _runs(home: Home | None, journal: Path | None) -> list[PersonalModel]:
+def runs(home: Home | None, journal: Path | None) -> list[PersonalModel]:
     """Return the state of all runs of a site, or of a simulation's sites, whether or not it has a model."""
     if journal is None:
         assert home

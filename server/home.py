@@ -115,7 +115,7 @@ class Home:
         return self.path / "runs"
 
     @property
-    def _kept_code(self) -> Path:
+    def kept_code(self) -> Path:
         return self.models / "code"
 
     @property
@@ -138,7 +138,7 @@ class Home:
         """The lock that a backup holds, during which no deleted run's files are removed."""
         return self.path / "backup.lock"
 
-    def _manages(self, path: Path) -> bool:
+    def manages(self, path: Path) -> bool:
         """Return whether a path is in a journal or in the registry's directory."""
         return any(path.resolve().is_relative_to(folder.resolve()) for folder in (self.runs, self.models))
 
@@ -147,18 +147,18 @@ class Home:
         return self.artifacts / project / f"{digest}.onnx"
 
     @property
-    def _starting(self) -> Path:
+    def starting(self) -> Path:
         """Exists until SuperLink and the gateway are ready. The control plane does not listen before that."""
         return self.superlink / "starting"
 
     @property
-    def _standby(self) -> Path:
+    def standby(self) -> Path:
         """A file that exists while SuperLink is stopped for lack of runs; see ``server.processes.standby``."""
         return self.superlink / "standby"
 
-    def _interval_s(self, active_s: float) -> float:
+    def interval_s(self, active_s: float) -> float:
         """Return the interval of a periodic check, which is longer in standby."""
-        return max(active_s, _STANDBY_TICK_S) if self._standby.exists() else active_s
+        return max(active_s, _STANDBY_TICK_S) if self.standby.exists() else active_s
 
     @property
     def socket(self) -> Path:

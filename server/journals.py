@@ -51,7 +51,7 @@ class Listed:
     """The condition as short text, such as ``completed without oslo``."""
 
 
-def _create_in(directory: Path, config: RunConfig) -> None:
+def create_in(directory: Path, config: RunConfig) -> None:
     """Create a run's journal in a directory of ``create_directory``; raises ``StorageError``."""
     Journal.create(directory, stored_paths.for_journal(config.to_dict(), directory)).close()
 
@@ -88,10 +88,10 @@ def read_run_file(
         ConfigError: If the file is invalid. The message names the key.
     """
     loaded = RunConfig.from_file(path, overrides=raw_tables.settings(overrides or ()))
-    return _prepare(loaded, path, for_centre=for_centre, is_local=is_local)
+    return prepare(loaded, path, for_centre=for_centre, is_local=is_local)
 
 
-def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:
+def prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_local: bool = False) -> RunConfig:
     """``read_run_file`` for a file that is already loaded, because a pipe can be read only once."""
     directory = path.resolve().parent
     if warning := hidden_task_warning(config.task["name"], directory):

@@ -15,7 +15,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from fl.errors import JournalError
-from fl.journal.event_log import _SUBMITTING, EVENTS, load_state
+from fl.journal.event_log import EVENTS, SUBMITTING, load_state
 
 RUN_NAME = re.compile(r"\d{8}-\d{6}-.*")
 """The name of a directory that a submission has created."""
@@ -23,7 +23,7 @@ RUN_NAME = re.compile(r"\d{8}-\d{6}-.*")
 
 def mark(directory: Path) -> None:
     """Mark a new directory, before its journal is written."""
-    (directory / _SUBMITTING).touch()
+    (directory / SUBMITTING).touch()
 
 
 def unmark_after_commit(session: Session, directory: Path) -> None:
@@ -38,7 +38,7 @@ def unmark_after_commit(session: Session, directory: Path) -> None:
 
 def unmark(directory: Path) -> None:
     """Remove the mark, if there is one."""
-    (directory / _SUBMITTING).unlink(missing_ok=True)
+    (directory / SUBMITTING).unlink(missing_ok=True)
 
 
 def is_marked(directory: Path) -> bool:
@@ -46,7 +46,7 @@ def is_marked(directory: Path) -> bool:
 
     The mark of any other run is stale: its submitter was killed just after the run was stored.
     """
-    if not (directory / _SUBMITTING).exists():
+    if not (directory / SUBMITTING).exists():
         return False
     if not (directory / EVENTS).exists():
         return True

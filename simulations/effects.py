@@ -191,7 +191,7 @@ def check_sweep(variants: Sequence[Variant], directory: Path, *, is_on_ray: bool
     for variant in variants:
         scenario = variant.scenario.with_resolved_paths(directory)
         name = scenario.config.task["name"]
-        task = outline.of_source(name, plugins._task_files(name, directory, scenario.config.code))
+        task = outline.of_source(name, plugins.task_files(name, directory, scenario.config.code))
         # Only a task object shows whether it divides its data at random.
         tables = {"task_sites": 0, "task_split": ":" in name, "is_on_ray": is_on_ray}
         found.append((variant.settings, _warnings(scenario, task, tables)))
@@ -226,4 +226,4 @@ def about_sites(scenario: Scenario, world: SimulatedWorld) -> list[str]:
 
 def privacy_note(scenario: Scenario) -> str | None:
     """Name the defaults that ``[privacy]`` selected."""
-    return privacy_defaults._describe(scenario.config.to_dict(), written_of(scenario.defaulted))
+    return privacy_defaults.describe(scenario.config.to_dict(), written_of(scenario.defaulted))

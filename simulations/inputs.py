@@ -94,7 +94,7 @@ class Inputs:
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
             digests["initial_model"] = _path_digest(_files_below(model))
         if config.code and search_path and not config.task["name"].startswith(MEMORY):
-            digests["project"] = _project_digest(plugins._task_files(config.task["name"], search_path, config.code))
+            digests["project"] = _project_digest(plugins.task_files(config.task["name"], search_path, config.code))
         if ":" in (strategy := config.strategy["name"]):
             module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
             if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
@@ -245,7 +245,7 @@ def _held_digest(data: Any) -> str:
         sampler = getattr(data, "sampler", None)
         settings = [getattr(data, name, None) for name in ("batch_size", "drop_last", "collate_fn")]
         settings += [type(sampler), type(getattr(data, "batch_sampler", None))]
-        drawn = fingerprints._digest([getattr(sampler, name, None) for name in ("indices", "weights", "num_samples")])
+        drawn = fingerprints.digest([getattr(sampler, name, None) for name in ("indices", "weights", "num_samples")])
         return digest([_values_digest(settings), drawn, site_data.dataset_digest(dataset_of(data))])
     return ""
 
@@ -298,7 +298,7 @@ def _object_digest(task: Task) -> str:
 
         with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # the site reports it
             parts.append(re.sub(r" at 0x\w+", "", repr(model := task.model())))
-            parts.append(fingerprints._digest([model.state_dict()]))
+            parts.append(fingerprints.digest([model.state_dict()]))
     return digest(parts)
 
 

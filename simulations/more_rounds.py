@@ -114,7 +114,7 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     if isinstance(trainer_of(task), TorchTrainer):
         with use_site(site), seeds.unchanged():
             model = task.model()
-        roots += [*map(type, model.modules()), *lightning_module._own_methods(model).values()]
+        roots += [*map(type, model.modules()), *lightning_module.own_methods(model).values()]
     root = search_path or Path.cwd()
     names: set[object] = set()
     modules: set[str] = set()

@@ -81,7 +81,7 @@ class SimulatedRun(RunState):
         guarantee = None
         with contextlib.suppress(FLError):  # the journal may have been deleted
             summary = summarise(state, load_config(directory), directory)
-            site_warnings = summary._site_warnings()
+            site_warnings = summary.site_warnings()
             guarantee = summary.guarantee
         fields = {field.name: getattr(state, field.name) for field in _STATE_FIELDS}
         fields["warnings"] = [*state._run_warnings, *site_warnings]
@@ -144,10 +144,10 @@ class SimulatedRun(RunState):
         Raises:
             InputError: If the model cannot be exported; the file is then unchanged.
         """
-        from fl.workflows.export import _export_task
+        from fl.workflows.export import export_task
 
         trained = self._trained()
-        return _export_task(trained, self._own_task(), Path(path), example=example, classes=classes, **options)
+        return export_task(trained, self._own_task(), Path(path), example=example, classes=classes, **options)
 
     def query_result(self) -> dict[str, Any]:
         """Return the whole result of a query or an evaluation, as plain data.

@@ -62,7 +62,7 @@ from simulations.engine.worker_spec import create_task as create_task
 from simulations.inputs import Inputs
 from simulations.outcome import SimulatedRun
 from simulations.progress_line import Progress as Progress
-from simulations.scenario import Scenario, _with_stored_keys, is_simulation
+from simulations.scenario import Scenario, is_simulation, with_stored_keys
 from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
@@ -237,14 +237,14 @@ def _run(
 
             actors = stack.enter_context(site_actors(ray, scenario, site_task.spec, len(world.population)))
 
-        if _differs_only_in_rounds(directory, config):
+        if differs_only_in_rounds(directory, config):
             attribute = more_rounds.find_length_attribute(own_task, world.site(site_names[0]), search_path)
             warnings += more_rounds.extend(
                 directory, config, inputs, length_attribute=attribute, is_timed=world.is_timed
             )
         virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
         journal = stack.enter_context(_open(directory, config, virtual, own_task))
-        config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
+        config = with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
         stack.enter_context(isolation.kept_in(directory))
         if journal.state.status != "completed":
@@ -514,14 +514,14 @@ class _Executors:
 
 def _run_engine(engine: BaseEngine, port: SimulatedSites, site_names: Sequence[str]) -> RunState:
     """Run the engine. If too few sites answer, explain that with the task's exception."""
-    engine.exchange._is_retry_futile = lambda: port._errors.all_raised(site_names)
+    engine.exchange.is_retry_futile = lambda: port.errors.all_raised(site_names)
     try:
         return engine.run()
     except TooFewSitesError as err:
         if err.hint:
             err.hint = err.hint.replace("fl run resume", "fl sim run JOURNAL")
         is_in_round = bool(engine.state.round(engine.state.committed_rounds + 1).opened)
-        port._errors.explain(err, site_names, is_in_round=is_in_round)
+        port.errors.explain(err, site_names, is_in_round=is_in_round)
         raise
 
 
@@ -597,18 +597,18 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task:
         # An empty table marks the journal of a run file as simulated.
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
     known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases
-    config = _with_stored_keys(config, known)
+    config = with_stored_keys(config, known)
     if _run_identity(known) != _run_identity(config):
         raise JournalError(f"{directory} is the journal of another run", hint="choose another directory")
     return Journal(directory, **keep)
 
 
-def _differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
+def differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
     """Whether a directory holds a simulation of this configuration with another number of rounds."""
     if not (config.kind.has_rounds and (directory / EVENTS).exists() and is_simulation(directory)):
         return False
     known = RunConfig.from_dict(load_config(directory))
-    identity = _run_identity(_with_stored_keys(config, known))
+    identity = _run_identity(with_stored_keys(config, known))
     identity["run"]["rounds"] = known.run.rounds
     return config.run.rounds != known.run.rounds and identity == _run_identity(known)
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from fl.aggregation import data_checks
 from fl.aggregation.waiting.time_limits import MAX_SILENCE_S
-from fl.config import _keys_of, key_matching, load, located, to_dict, unknown
+from fl.config import key_matching, keys_of, load, located, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal import upgrade
@@ -192,7 +192,7 @@ class Scenario:
     def from_tables(cls, tables: Mapping[str, Any], *, is_stored: bool) -> Scenario:
         """``from_dict``, for a caller that knows whether the tables still need their defaults."""
         with key_matching.suggesting(
-            lambda: [*raw_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables
+            lambda: [*raw_tables.suggested_keys(RunConfig, tables), *keys_of(Scenario)], tables
         ):
             return cls._from_respelled(raw_tables.respelled(RunConfig, tables), is_stored=is_stored)
 
@@ -217,7 +217,7 @@ class Scenario:
         if not isinstance(sweep, Mapping):
             raise ConfigError(f"sweep is {sweep!r}, must be a table")
         axes = Sweep.from_dict(sweep).to_dict()
-        sweep = key_matching.respelled(axes, {**_keys_of(Scenario), **raw_tables.own_keys(RunConfig, resolved, axes)})
+        sweep = key_matching.respelled(axes, {**keys_of(Scenario), **raw_tables.own_keys(RunConfig, resolved, axes)})
         for key, kind in (("devices", DeviceConfig), ("links", LinkConfig), ("hostile", HostileConfig)):
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
@@ -389,7 +389,7 @@ class Scenario:
         ignored = ("sweep", "engine", "journal", "scenario")
         if bool(original.engine.isolate_sites) != bool(self.engine.isolate_sites):
             return ["engine"]
-        own = dataclasses.replace(self, config=_with_stored_keys(self.config, original.config)).to_dict()
+        own = dataclasses.replace(self, config=with_stored_keys(self.config, original.config)).to_dict()
         other = original.to_dict()
         return sorted(key for key in own.keys() | other.keys() if key not in ignored and own.get(key) != other.get(key))
 
@@ -445,7 +445,7 @@ def is_simulation(directory: Path) -> bool:
     return bool(load_config(directory).get(SIMULATION))
 
 
-def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
+def with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     """Adopt the keys that fedfleet added to a journal's configuration, so that they do not count as changed."""
     if not (config.secagg or stored.secagg):  # false and an unwritten key mean the same to a simulation
         config = dataclasses.replace(config, secagg=stored.secagg)

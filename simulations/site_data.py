@@ -216,10 +216,10 @@ def dataset_digest(dataset: Any) -> str:
     if type(dataset) is Subset and type(dataset.dataset) is TensorDataset:
         dataset = TensorDataset(*dataset.dataset[torch.as_tensor(dataset.indices)])
     if type(dataset) is TensorDataset:
-        return fingerprints._digest(dataset)
+        return fingerprints.digest(dataset)
     with deterministic(0, torch.device("cpu"), cpu_threads=1):  # the same random transforms for every dataset
         indices = range(0, size, -(-size // MAX_EXAMPLES))
-        return digest([size, *(fingerprints._digest([dataset[index]]) for index in indices)])
+        return digest([size, *(fingerprints.digest([dataset[index]]) for index in indices)])
 
 
 def digest(parts: Iterable[object]) -> str:

@@ -52,7 +52,7 @@ class WatchedSites:
         self._bundle = BUILTIN_BUNDLE
         if ":" in config.task["name"]:
             files = plugins.module_files(config.task["name"], folder / "project", code=config.code)
-            self._bundle = signing._task_bundle(files)
+            self._bundle = signing.task_bundle(files)
         self.processes = loaded_script.Processes(len(ROWS))
         self.amend({})
 

@@ -67,13 +67,13 @@ def test_every_event_class_has_a_name_in_the_journal():
 
 
 def test_the_bundle_of_a_task_keeps_its_digest():
-    bundle = signing._task_bundle({"pyproject.toml": signing._TASK_PYPROJECT.encode(), "mine.py": b"x = 1\n"})
+    bundle = signing.task_bundle({"pyproject.toml": signing.TASK_PYPROJECT.encode(), "mine.py": b"x = 1\n"})
     assert hashlib.sha256(bundle).hexdigest() == STORED["bundle"]
 
 
 @pytest.mark.parametrize("name", ["fl.flower.server_app:app", "fl.flower.client_app:app"])
 def test_the_apps_that_stored_bundles_name_exist(name):
-    assert name in signing._TASK_PYPROJECT
+    assert name in signing.TASK_PYPROJECT
     assert callable(pkgutil.resolve_name(name))
 
 

@@ -174,7 +174,7 @@ def _propose(
                 accept = typer.confirm("Let runs use the proposed selections without an approval?")
     if accept and found.proposed:
         dataset = dataset if dataset.name else _move_data_dir(home, dataset, key)
-        dataset_edits._set_allowed(home, dataset, found.allow, key)
+        dataset_edits.set_allowed(home, dataset, found.allow, key)
     if found.proposed and not as_json:
         later = f"to allow the proposed selections: fl site dataset propose {dataset.name or DEFAULT_DATASET} --accept"
         console.say("allowed the proposed selections; all others need your approval" if accept else later)
@@ -291,7 +291,7 @@ def _rename(
 
     state = upgraded_home_of(home)
     affected = _approvals_on(state, name)
-    dataset_edits._rename(state, name, new_name, owner_files.read_key(key, password_file))
+    dataset_edits.rename(state, name, new_name, owner_files.read_key(key, password_file))
     dataset_identity.notice(state)
     if as_json:
         console.print_json({"renamed": name, "name": new_name, "approvals": affected})

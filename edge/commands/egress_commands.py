@@ -218,10 +218,10 @@ def _latest(
 ) -> list[dict[str, object]]:
     """Return the last selected entries, oldest first, and warn of what is known to be wrong."""
     from edge.owner.egress import ledger_guard
-    from edge.owner.egress.summary import _is_silent_step
+    from edge.owner.egress.summary import is_silent_step
 
     with console.busy("searching the egress log"):
-        found = (entry for entry in reader.backward() if with_steps or not _is_silent_step(entry))
+        found = (entry for entry in reader.backward() if with_steps or not is_silent_step(entry))
         entries = list(itertools.islice(filter(selection.matches, found), count))[::-1]
     for alert in ledger_guard.alerts(home):
         console.warn(alert)

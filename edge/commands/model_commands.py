@@ -71,7 +71,7 @@ def _accept(
 
     site = home_of(home)
     model = owner.find(site, alias)
-    if owner._request_acceptance(site, model, version or model.candidate, is_running=_is_running(site)):
+    if owner.request_acceptance(site, model, version or model.candidate, is_running=_is_running(site)):
         typer.echo(
             printable(f"accepted v{model.candidate} of {alias}: {model.served.reason.partition('): ')[2]}", 2000)
         )

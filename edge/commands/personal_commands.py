@@ -90,7 +90,7 @@ def _compare(
     from edge import comparisons, personal_models
     from fl.config import to_dict
 
-    runs = personal_models._runs(None if simulation else home_of(home), simulation)
+    runs = personal_models.runs(None if simulation else home_of(home), simulation)
     views = {view.stored.path: view for view in comparisons.find(run.stored for run in runs)}
     compared = [run for run in runs if run.stored.path in views]
     if not any(name in (run.name, run.id) for run in compared):

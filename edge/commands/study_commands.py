@@ -56,7 +56,7 @@ def list_studies(
         _print_lines(f"study {study.id}: {reason}" for study in studies for reason in study.unconfirmed)
         console.say("to confirm one, start with: fl site study show ID" if studies else "no approval needs confirming")
         return
-    if notes := policy.apps._approval_notes(policy.approvals):
+    if notes := policy.apps.approval_notes(policy.approvals):
         console.say("; ".join(notes))
     if not studies:
         console.say("no studies" + ("" if policy.approvals.enabled else "; approvals are off in this site's policy"))
@@ -110,7 +110,7 @@ def show(
     entry = _only_undecided(site, policy) if study is None else store.find(site, study)
     review = review_module.build(site, policy, entry, requirements=requirements_review.review(site, entry))
     facts = review.summary
-    store._write_shown(site, entry.scope, review.coverage)
+    store.write_shown(site, entry.scope, review.coverage)
     if out:
         write_atomic(out, page.printable(review, site.site().id), mode=0o600)
         console.say(f"wrote {out}")
@@ -159,7 +159,7 @@ def approve(
     """Approve a study until a date."""
     from edge.owner.approvals import decisions, store, summary
     from edge.owner.owner_input import read_owner
-    from fl.policy.analyses import _BY_SITE
+    from fl.policy.analyses import BY_SITE
     from fl.system.files import check_exists
 
     check_exists(key, password_file)
@@ -175,7 +175,7 @@ def approve(
         reviewed=reviewed,
     )
     if summary.reveals_site(entry):
-        console.warn(_BY_SITE)
+        console.warn(BY_SITE)
     _print_decision(site, policy, entry, as_json=as_json)
 
 
@@ -217,7 +217,7 @@ def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False
 
     site, policy = _open(home)
     entry = store.find(site, study)
-    decisions._lift(site, policy, entry)
+    decisions.lift(site, policy, entry)
     _print_decision(site, policy, entry, as_json=as_json)
     if not as_json:
         console.say("related studies no longer wait because of this decision")

@@ -70,7 +70,7 @@ class Connection:
     """Set when the connection has failed, or has been replaced after a renewal."""
     ends_s: float | None = None
     """Unix time at which this connection's client certificate expires."""
-    _striping: Striping = dataclasses.field(default_factory=Striping, kw_only=True)
+    striping: Striping = dataclasses.field(default_factory=Striping, kw_only=True)
 
 
 class Channel:
@@ -212,10 +212,10 @@ class Channel:
         self.renew_at_s = time.time() + max(0.0, reply.renew_after_s)
         self.refused = QUARANTINED if reply.state == "quarantined" else self.centre_problem
 
-    def _note_call(self, took_s: float) -> None:
+    def note_call(self, took_s: float) -> None:
         """Refine the round-trip time, which the handshake overestimates while the gateway is busy."""
         if self._current is not None:
-            self._current._striping.rtt_s = min(self._current._striping.rtt_s, took_s)
+            self._current.striping.rtt_s = min(self._current.striping.rtt_s, took_s)
 
     def compare_clocks(self, centre_s: float, sent_s: float) -> None:
         """Correct ``clock_offset_s`` if a reply contradicts it, because either clock has been set since the handshake.
@@ -292,7 +292,7 @@ class Channel:
         )
         sent_s = time.time()
         try:
-            metadata = ((waits._DUPLICATE_KEY, "1"),) if has_tag(self.refused, Tag.DUPLICATE) else None
+            metadata = ((waits.DUPLICATE_KEY, "1"),) if has_tag(self.refused, Tag.DUPLICATE) else None
             hello = await stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
         except BaseException:
             await channel.close()
@@ -307,7 +307,7 @@ class Channel:
             await channel.close()
             raise
         striping = Striping((now_s - sent_s) / _HELLO_ROUND_TRIPS, dial_again)
-        return Connection(address, channel, stub, hello, now_s, ends_s=until_s, _striping=striping)
+        return Connection(address, channel, stub, hello, now_s, ends_s=until_s, striping=striping)
 
     @contextlib.asynccontextmanager
     async def calling(self, wait_s: float | None = None) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:

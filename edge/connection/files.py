@@ -46,7 +46,7 @@ from fl.link.files import (
     reuse,
     size_of,
 )
-from fl.system.files.digests import _content_digest, is_intact
+from fl.system.files.digests import content_digest, is_intact
 from fl.system.files.file_errors import lacks_space, writing
 from fl.system.files.hashes import FILE_DIGEST, algorithm_of
 
@@ -160,7 +160,7 @@ class Files:
             StorageError: If the write fails.
         """
         self._centre.limits.count(down=len(content))
-        if _content_digest(content, algorithm_of(digest)) != digest:
+        if content_digest(content, algorithm_of(digest)) != digest:
             raise DamagedError(f"a file in the message does not match its digest {digest[:16]!r}")
         path, temporary = self.directory / digest, self.directory / f"{digest}.inline"
         if path.exists():
@@ -304,10 +304,10 @@ class Files:
         self, single: link_pb2_grpc.LinkAsyncStub, left_bytes: int, bucket: Bucket
     ) -> AsyncIterator[tuple[link_pb2_grpc.LinkAsyncStub, Callable[[int], bool]]]:
         """Yield the stub for the rest of a file, and a function that says when to resume it on several connections."""
-        channel, max_bytes_per_s = self._centre.channel, bucket._rate() or math.inf
+        channel, max_bytes_per_s = self._centre.channel, bucket.rate() or math.inf
         # A download that changes connections discards what is in transit, which a daily budget could not count.
         has_budget = self._centre.limits.bytes_left() is not None
-        striping = Striping() if has_budget or channel.connection is None else channel.connection._striping
+        striping = Striping() if has_budget or channel.connection is None else channel.connection.striping
         if striping.is_useful(left_bytes, max_bytes_per_s):
             async with striping.connect(channel.max_download_window_bytes) as stub:
                 yield stub, striping.watch_gain()

@@ -46,13 +46,13 @@ class Bucket:
     """
 
     def __init__(self, rate: Callable[[], float | None]) -> None:
-        self._rate = rate
+        self.rate = rate
         self._tokens = 0.0
         self._at = time.monotonic()
 
     async def acquire(self, size_bytes: int) -> None:
         """Wait until ``size_bytes`` may be transferred. Callers are served in order of arrival."""
-        rate = self._rate()
+        rate = self.rate()
         if rate is None:
             return
         now = time.monotonic()
@@ -64,7 +64,7 @@ class Bucket:
 
     def piece_bytes(self, most: int) -> int:
         """Return a chunk size, at most ``most``, that gives a smooth transfer at the current rate."""
-        rate = self._rate()
+        rate = self.rate()
         return most if rate is None else max(4096, min(most, int(rate * BURST_S)))
 
 

@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 from edge.console import egress, guard, page, pages, sign_in, studies
 from edge.console.sessions import Sessions
 from edge.console.worker import Workers
-from edge.home import Home, _ConsoleSettings
+from edge.home import ConsoleSettings, Home
 from fl.web import layout
 from fl.web.answers import MemoryAnswers
 from fl.web.drafts import MemoryDrafts
@@ -26,7 +26,7 @@ STATIC_FILES = {
 }
 
 
-def create(home: Home, settings: _ConsoleSettings) -> FastAPI:
+def create(home: Home, settings: ConsoleSettings) -> FastAPI:
     """Return the console of a site."""
     app = FastAPI(openapi_url=None, redirect_slashes=False)
     app.state.home = home

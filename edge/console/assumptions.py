@@ -19,7 +19,7 @@ def of_decision(home: Home, entry: store.Entry) -> State:
     return {
         "Study": entry.scope.digest,
         "Decision": _describe(entry.decision) if entry.decision else None,
-        "Hold on related studies": "in force" if store._is_remembered(home, entry) else None,
+        "Hold on related studies": "in force" if store.is_remembered(home, entry) else None,
     }
 
 

@@ -10,7 +10,7 @@ from fastapi.responses import RedirectResponse, Response
 from starlette.concurrency import run_in_threadpool
 
 from edge.console import assumptions, page, views, worker
-from edge.console.studies import _decider
+from edge.console.studies import decider
 from edge.home import Home
 from edge.owner.egress import site_pause
 from fl.errors import FLError
@@ -41,7 +41,7 @@ async def _switch(request: Request, change: Callable[..., bool]) -> Response:
     async with request.app.state.form_lock:
         request.state.form.check(assumptions.of_pause(home))
         try:
-            await run_in_threadpool(change, home, by=_decider(request))  # the worker may be busy
+            await run_in_threadpool(change, home, by=decider(request))  # the worker may be busy
         except FLError as err:
             return page.render_error(request, err)
     return RedirectResponse("/activity", 303)

@@ -10,7 +10,7 @@ import time
 import uvicorn
 
 from edge.console import app, users
-from edge.home import Home, _ConsoleSettings, split_address
+from edge.home import ConsoleSettings, Home, split_address
 from fl.errors import ConfigError
 from fl.serving.connections import BoundedProtocol
 from fl.serving.credentials import Certificate
@@ -37,7 +37,7 @@ class Console(uvicorn.Server):
         ConfigError: If the certificate or the address cannot be used.
     """
 
-    def __init__(self, home: Home, settings: _ConsoleSettings) -> None:
+    def __init__(self, home: Home, settings: ConsoleSettings) -> None:
         config = uvicorn.Config(
             app.create(home, settings),
             loop="asyncio",

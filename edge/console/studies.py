@@ -79,7 +79,7 @@ async def approve(request: Request, study_id: str) -> Response:
     form = request.state.form
     form.check(assumptions.of_decision(home, entry))  # before the slow count; the worker checks again under a lock
     try:
-        changes = await worker.call(request, reviews.approve, home, entry.scope.digest, form, _decider(request))
+        changes = await worker.call(request, reviews.approve, home, entry.scope.digest, form, decider(request))
     except FLError as err:
         return await _study_page(request, study_id, has_review=True, refusal=err)
     if changes:
@@ -102,7 +102,7 @@ async def revoke(request: Request, study_id: str) -> Response:
 @router.post("/studies/{study_id}/lift")
 async def lift(request: Request, study_id: str) -> Response:
     """Stop holding the studies that are related to the one that was shown."""
-    return await _decide(request, study_id, decisions._lift)
+    return await _decide(request, study_id, decisions.lift)
 
 
 @router.post("/studies/{study_id}/settle")
@@ -114,7 +114,7 @@ async def settle(request: Request, study_id: str) -> Response:
     async with request.app.state.form_lock:
         request.state.form.check(assumptions.of_removed_dataset(home, name))
         try:
-            await run_in_threadpool(removed_datasets.settle, home, name, by=_decider(request))
+            await run_in_threadpool(removed_datasets.settle, home, name, by=decider(request))
         except FLError as err:
             return await _study_page(request, study_id, has_review=False, refusal=err)
     return RedirectResponse(f"/studies/{study_id}?{urllib.parse.urlencode({'settled': name})}", 303)
@@ -129,9 +129,7 @@ async def _decide(request: Request, study_id: str, decide: Callable[..., None], 
 
     check(entry)  # first, because a stale form would otherwise get the error of an impossible decision
     try:
-        await run_in_threadpool(
-            decide, home, page.policy_of(request), entry, *values, by=_decider(request), check=check
-        )
+        await run_in_threadpool(decide, home, page.policy_of(request), entry, *values, by=decider(request), check=check)
     except StaleFormError:
         raise
     except FLError as err:
@@ -171,7 +169,7 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
         if review
         else {},
         has_approval=entry.own_state(time.time()) == "approved",
-        has_hold=store._is_remembered(home, entry),
+        has_hold=store.is_remembered(home, entry),
         notices=await run_in_threadpool(_notices, home, entry.id),
         decision=entry.decision,
         path=f"/studies/{study_id}",
@@ -208,7 +206,7 @@ def _notices(home: Home, study_id: str) -> list[str]:
     return []
 
 
-def _decider(request: Request) -> str:
+def decider(request: Request) -> str:
     return f"{request.state.session.name} (console)"
 
 

@@ -63,10 +63,10 @@ def activity(home: Home) -> dict[str, Any]:
 
 def _latest_replies(home: Home) -> list[dict[str, Any]]:
     from edge.owner.egress.reader import Reader
-    from edge.owner.egress.summary import _is_silent_step
+    from edge.owner.egress.summary import is_silent_step
 
     entries = itertools.islice(Reader(home.egress).backward(), MAX_ENTRIES_SEARCHED)
-    replies = (entry for entry in entries if entry["event"] == "reply" and not _is_silent_step(entry))
+    replies = (entry for entry in entries if entry["event"] == "reply" and not is_silent_step(entry))
     return list(itertools.islice(replies, LATEST_REPLIES))
 
 

@@ -79,12 +79,12 @@ class CentreCommand:
         """See ``Centre``."""
         # With a remembered centre, fl --version describes only this machine.
         if remembered.is_used(self._config):
-            return str(self._describe()["version"])
+            return str(self.describe()["version"])
         return str(_of_same_revision(self._run(["--version", "--json"], home=False))["fedfleet"])
 
     def authorities(self) -> str:
         """Return the centre's CA certificates in PEM format."""
-        return "".join(entry["pem"] for entry in self._describe()["authorities"])
+        return "".join(entry["pem"] for entry in self.describe()["authorities"])
 
     def open_rounds(self) -> Mapping[str, int]:
         """See ``Centre``."""
@@ -130,7 +130,7 @@ class CentreCommand:
             return error.message
         return "" if result["status"] == "completed" else f"run {result['run']} {result['status']}"
 
-    def _describe(self) -> Any:
+    def describe(self) -> Any:
         return _of_same_revision(self._run(["server", "show", "--json"]))
 
     def _run(self, args: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:

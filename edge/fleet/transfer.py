@@ -84,7 +84,7 @@ def _send(host: Host, source: str, sha256: str, size_bytes: int) -> None:
     if offset < size_bytes:
         if type(host.connector).__name__ == "SSHConnector":
             _over_ssh(host, Path(source), part, offset, has_aes=int(has_aes) > 0)
-        elif not host.put_file(source, part, **_privileges(host)):
+        elif not host.put_file(source, part, **privileges(host)):
             raise TransferError(f"could not upload {source}")
     return _verify_and_rename(host, part, target, sha256)
 
@@ -173,12 +173,12 @@ def _watch(process: Any, file: IO[bytes], name: str) -> None:
 
 
 def _shell(host: Host, line: str, *, timeout_s: int = 60) -> list[str]:
-    ok, output = host.run_shell_command(line, _timeout=timeout_s, **_privileges(host))
+    ok, output = host.run_shell_command(line, _timeout=timeout_s, **privileges(host))
     if not ok:
         raise TransferError(output.output.strip().splitlines()[-1] if output.output.strip() else f"{line} failed")
     lines: list[str] = output.stdout_lines
     return lines or [""]
 
 
-def _privileges(host: Host) -> dict[str, Any]:
+def privileges(host: Host) -> dict[str, Any]:
     return {"_sudo": True} if host.data.get("_sudo") else {}

@@ -45,7 +45,7 @@ from edge.fleet.facts.network import LOGIN_VARIABLE  # noqa: E402
 from edge.fleet.facts.survey import Part, Survey, plain  # noqa: E402
 from edge.fleet.operations import owner_files  # noqa: E402
 from edge.fleet.operations.command import FACT_CACHE  # noqa: E402
-from edge.fleet.transfer import FAILURE, _privileges  # noqa: E402
+from edge.fleet.transfer import FAILURE, privileges  # noqa: E402
 from fl.system.machine import portable  # noqa: E402
 
 SURVEY_TIMEOUT_S = 90
@@ -223,7 +223,7 @@ class Worker:
         timeout_s = conformance.timeout_s(desired) + 2 * conformance.GRACE_S
         host.connector_data[STEP] = "the conformance test"
         host.connector_data[ON_STEP]("cluster: run the conformance test")
-        _, output = host.run_shell_command(line, _timeout=timeout_s, **_privileges(host))
+        _, output = host.run_shell_command(line, _timeout=timeout_s, **privileges(host))
         verdict = conformance.read_verdict(output.stdout_lines, output.stderr_lines)
         if awaits_agent:
             remark = "gpu: not checked: no node offers a GPU yet; fix: roll out the agents, and then this site again"
@@ -248,7 +248,7 @@ class Worker:
         desired = self._connect(host)
         texts = {}
         for name, line in collection.commands(desired, since=since, lines=lines).items():
-            _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **_privileges(host))
+            _, output = host.run_shell_command(f"{line} 2>&1", _timeout=SURVEY_TIMEOUT_S, **privileges(host))
             texts[name] = output.output
         return texts
 
@@ -285,7 +285,7 @@ class Worker:
         self, host: Host, parts: list[Part], timeout_s: int, *, remember: bool = False, proxy_login: str = ""
     ) -> dict[str, Any]:
         survey = Survey(parts)
-        script, arguments = survey.command, _privileges(host)
+        script, arguments = survey.command, privileges(host)
         if proxy_login:
             script = f"read -r {LOGIN_VARIABLE}\n{script}"
             arguments["_stdin"] = base64.b64encode(proxy_login.encode()).decode() + "\n"

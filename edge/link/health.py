@@ -43,7 +43,7 @@ class Health:
         if scope["path"] == "/readyz":
             home = self._status.home
             is_connected = channel.connection is not None and not channel.refused
-            if not is_connected or disk._is_full(home.path) or mount_record.read(home).problem:
+            if not is_connected or disk.is_full(home.path) or mount_record.read(home).problem:
                 payload, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
         elif scope["path"] == "/status":
             payload = self._status.as_dict()

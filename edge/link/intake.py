@@ -298,7 +298,7 @@ class Intake:
         digests = [*_required_digests(envelope), envelope.prefetch.digest]
         base = envelope.transfer.base
         # A base is protected until it is unpacked, because its download can outlast a message.
-        if DIGEST.fullmatch(base) and not (self._status.home._bases / base).is_dir():
+        if DIGEST.fullmatch(base) and not (self._status.home.bases / base).is_dir():
             digests.append(base)
         self._files.protect(filter(None, digests))
 

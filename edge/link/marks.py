@@ -34,4 +34,4 @@ async def report_last(channel: Channel, status: Status) -> None:
         return
     with contextlib.suppress(FLError):
         async with channel.calling(LAST_REPORT_S) as stub:
-            await stub.Report(await status._logged_report(), timeout=LAST_REPORT_S)
+            await stub.Report(await status.logged_report(), timeout=LAST_REPORT_S)

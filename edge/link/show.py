@@ -10,7 +10,7 @@ from typing import Any
 from edge.home import Home
 from edge.link import upkeep
 from edge.link.site_status import SiteStatus
-from edge.link.status import _NO_SPACE, read
+from edge.link.status import NO_SPACE, read
 from edge.owner.approvals import current_run
 from edge.owner.egress import site_pause
 from edge.reports import policy_report
@@ -39,7 +39,7 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     now_s = datetime.datetime.now().timestamp() if now_s is None else now_s
     in_cluster = devices.read(home, site)
     gpus, problem = probe.nvidia_gpus() if in_cluster is None else (in_cluster.gpus, in_cluster.no_gpus)
-    is_full = disk._is_full(home.path)  # the link then cannot update its status
+    is_full = disk.is_full(home.path)  # the link then cannot update its status
     if status is None:
         status = {
             "site": site.id,
@@ -49,7 +49,7 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     elif (now_s - float(status["at_s"]) > STALE_S and not is_full) or not Path("/proc", str(status["pid"])).exists():
         status = {**status, "state": "stopped", "waits_for": "fl site run: the link has stopped"}
     if is_full:
-        status = {**status, "waits_for": f"{_NO_SPACE}; free some space in {home.path}"}
+        status = {**status, "waits_for": f"{NO_SPACE}; free some space in {home.path}"}
     stopped = [name for name in (standby.RUNNER, standby.SUPERNODE) if standby.marker(home, name).exists()]
     if stopped and status["state"] != "stopped":
         status = {**status, "standby": stopped}

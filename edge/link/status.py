@@ -56,7 +56,7 @@ RUN_LINGER_S = 30.0
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
-_NO_SPACE = with_tag(f"{waits._SPACE}the disk of the state directory is full", Tag.AWAITS_SPACE)
+NO_SPACE = with_tag(f"{waits.SPACE}the disk of the state directory is full", Tag.AWAITS_SPACE)
 URGENT_KEYS = (
     "state",
     "waits_for",
@@ -212,8 +212,8 @@ class Status:
             return with_tag(f"the centre to accept this site: {channel.refused}", Tag.AWAITS_CENTRE)
         if channel.wait_reason:
             return with_tag(f"the centre: {channel.wait_reason}", Tag.AWAITS_CENTRE)
-        if disk._is_full(self.home.path):
-            return _NO_SPACE
+        if disk.is_full(self.home.path):
+            return NO_SPACE
         if data := mount_record.read(self.home).waits_for(private=private):
             return data
         policy = self.centre.limits.policy
@@ -320,7 +320,7 @@ class Status:
             has_refused_image=bool(refused_images.read(self.home, self.site)),
         )
 
-    async def _logged_report(self) -> link_pb2.SiteReport:
+    async def logged_report(self) -> link_pb2.SiteReport:
         """Return the report to send, after entering its served models in the egress log."""
         report = self.report()
         serving = [await asyncio.to_thread(self._serving_log.record, model) for model in report.serving or ()]
@@ -364,7 +364,7 @@ class Status:
             status, outbox = self.as_dict(), self.outbox
             if was_full != has_tag(status["waits_for"], Tag.AWAITS_SPACE):
                 was_full = not was_full
-                log.warning(f"waiting for {_NO_SPACE}" if was_full else "the state directory has space again")
+                log.warning(f"waiting for {NO_SPACE}" if was_full else "the state directory has space again")
             news = [outbox.delayed, outbox.given_up]
             shape = json.dumps([news, *(status[key] for key in URGENT_KEYS)])
             interval_s = WRITE_EVERY_S if status["outbox"] == wrote_outbox else ROUTINE_WRITE_S
@@ -388,11 +388,11 @@ class Status:
             self._changed.clear()
             try:
                 async with self.centre.channel.calling() as stub:
-                    report, began_at = await self._logged_report(), time.monotonic()
+                    report, began_at = await self.logged_report(), time.monotonic()
                     sent_s = time.time()
                     answer = await stub.Report(report, timeout=15)
                     self.centre.channel.compare_clocks(answer.clock_s, sent_s)
-                    self.centre.channel._note_call(time.monotonic() - began_at)
+                    self.centre.channel.note_call(time.monotonic() - began_at)
                     self.centre.channel.apply_reply(answer)
             except LostError:
                 self.change()

@@ -92,7 +92,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         raise NotNowError(
             closed_policy.WAITS, until_s=time.time() + MAX_PROBE_INTERVAL_S, code="policy_closed", cause=Cause.OWNER
         )
-    return _decide(home, policy, request, dataset, is_repeat=False)
+    return decide(home, policy, request, dataset, is_repeat=False)
 
 
 def _is_closed_by_upgrade(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset) -> bool:
@@ -115,7 +115,7 @@ def _check_script(request: SiteRequest) -> None:
         script.check_bundled(request.job.task, manifest.of_directory(request.app_directory))
 
 
-def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
+def decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
     """Decide on a request for a dataset. ``edge.owner.permits`` repeats this, and a repetition stores nothing."""
     if request.needs_work_directory and policy.needs_noise:
         raise RefusedError(PRIVATE_WORK)

@@ -139,7 +139,7 @@ def _check_content(
     try:
         file = tables.find(path, "the dataset")
     except TaskError:
-        if not _count_images(path) and (parts := _training_and_test(path, policy)):
+        if not count_images(path) and (parts := training_and_test(path, policy)):
             yield "layout", "warning", f"{parts[0].name} and {parts[1].name}: a run must name the test set in [holdout]"
             found: set[int] = set()
             for part in parts:
@@ -147,14 +147,14 @@ def _check_content(
                 found |= people.get(name, frozenset())
             people[name] = frozenset(found)
             return
-        if images := _count_images(path):
+        if images := count_images(path):
             yield _minimum("images", images, policy.data.min_rows, "data.min_rows")
             return
         if access.columns or not any(path.iterdir()) or label_table.candidates(path):
             raise
         yield "data", "skipped", "no table and no images; check a custom format with fl data inspect"
         return
-    if not (columns := declared or list(dataset.task.header or _header(file, dataset.task.encoding))):
+    if not (columns := declared or list(dataset.task.header or header(file, dataset.task.encoding))):
         yield "data", "skipped", f"declare the columns of {file.name} to check it, or use fl data inspect"
         return
     table = tables.Reader(columns=columns, verbatim=[id_column] if id_column else []).open(file, dataset.task)
@@ -168,7 +168,7 @@ def _check_content(
         yield "people", "failed", f"data.min_people = {policy.data.min_people} needs the dataset's id_column"
 
 
-def _training_and_test(path: Path, policy: Policy) -> list[Path]:
+def training_and_test(path: Path, policy: Policy) -> list[Path]:
     """Return a directory's two tables or folders, if one is called ``test`` or is in ``data.holdouts``."""
     from fl.data.tables import files
 
@@ -196,7 +196,7 @@ def _ids(table: Table, column: str) -> list[str]:
     return [str(value) for value in table.texts(column).take(first_rows).to_pylist()]
 
 
-def _header(file: Path, encoding: str | None) -> list[str]:
+def header(file: Path, encoding: str | None) -> list[str]:
     """Return the names in the first row of a text or Parquet file. Any other header needs a name to look for."""
     from fl.data.tables import csv_format, files
     from fl.system.installation.extras import require
@@ -221,7 +221,7 @@ def _header(file: Path, encoding: str | None) -> list[str]:
     return [] if is_title else [name for name, count in collections.Counter(names).items() if name and count == 1]
 
 
-def _count_images(directory: Path) -> int:
+def count_images(directory: Path) -> int:
     from fl.data.images import folders
 
     return sum(1 for _ in folders.walk(directory, (), collections.Counter()))

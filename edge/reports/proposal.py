@@ -71,16 +71,16 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
     access = dataset.access(policy)
     person = access.id_column or policy.privacy.group
     proposal.unit = "people" if person else "rows"
-    has_images = path.is_dir() and dataset_check._count_images(path) > 0
+    has_images = path.is_dir() and dataset_check.count_images(path) > 0
     if has_images and not label_table.candidates(path):
         _read_folders(proposal, path, person)
         return
-    parts = dataset_check._training_and_test(path, policy) if path.is_dir() else []
+    parts = dataset_check.training_and_test(path, policy) if path.is_dir() else []
     files = [tables.find(part, "the dataset") for part in parts or [path]]
     names = access.columns
     if names is None:
         renamed = {dataset.task.of(name)[0]: name for name in dataset.task.rename}
-        header = dataset.task.header or dataset_check._header(files[0], dataset.task.encoding)
+        header = dataset.task.header or dataset_check.header(files[0], dataset.task.encoding)
         names = tuple(renamed.get(it, it) for it in header if it)
     if not names or (access.columns is None and any(words.number(name) is not None for name in names)):
         raise TaskError(
@@ -156,7 +156,7 @@ def _levels(opened: list[tables.Table], column: str) -> tuple[list[str], I64]:
             words.normalise(text) if number is None else number, (len(found), words.unquoted(text))
         )[0]
 
-    parts = [np.array([place(it) for it in texts])[index] for texts, index in (it._distinct(column) for it in opened)]
+    parts = [np.array([place(it) for it in texts])[index] for texts, index in (it.distinct(column) for it in opened)]
     return [text for _, text in found.values()], np.concatenate(parts)
 
 

@@ -22,7 +22,7 @@ from fl.flower.wire.task import Task
 from fl.link import task_file
 from fl.protocol import time_parts
 from fl.protocol.port import Failure, Reply, Request
-from fl.protocol.texts import _PROBLEMS, redacted, texts_of
+from fl.protocol.texts import PROBLEMS, redacted, texts_of
 
 _FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
 """The records in which a run file's task and the mods reply, each with the key of its failure."""
@@ -61,7 +61,7 @@ def read_figures(path: Path) -> list[str]:
         separate = (messages.metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
         metrics, sums = json.loads(record[records.BRIEF]) if records.BRIEF in record else separate
         found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]
-        omitted = (*NOT_FROM_RECORDS, *_PROBLEMS)  # the last are texts
+        omitted = (*NOT_FROM_RECORDS, *PROBLEMS)  # the last are texts
         found += [item for item in json.loads(record.get("report", "{}")).items() if item[0] not in omitted]
         fingerprint, _ = records.read_data(record)
         found += [("data checksum", fingerprint if ":" in fingerprint else None), ("metric sums", dict(sums) or None)]

@@ -36,9 +36,9 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.flower.node import INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
 from fl.flower.records import (
     RunFileJob,
-    _read_keep_loaded,
-    _read_min_cell,
-    _read_sent_base,
+    read_keep_loaded,
+    read_min_cell,
+    read_sent_base,
     read_split,
     request_content,
 )
@@ -166,9 +166,9 @@ class TaskPermit:
             self.request = dataclasses.replace(
                 self.request,
                 split=read_split(content),
-                min_cell=_read_min_cell(content),
-                keep_loaded=_read_keep_loaded(content),
-                sent_base=_read_sent_base(content),
+                min_cell=read_min_cell(content),
+                keep_loaded=read_keep_loaded(content),
+                sent_base=read_sent_base(content),
             )
 
     def _decide(self, app: App, configs: Mapping[str, bytes]) -> tuple[Policy, Admission]:

@@ -65,7 +65,7 @@ class Assignments:
         try:
             while True:
                 await self._reconcile()
-                await asyncio.sleep(self._controller._interval_s(TICK_S))
+                await asyncio.sleep(self._controller.interval_s(TICK_S))
         finally:
             await cancel_all([polling, *self._tasks.values()])
 
@@ -74,7 +74,7 @@ class Assignments:
         channel = self._centre.channel
         announced, due_at, failed_on = 0, 0.0, None
         while True:
-            await asyncio.sleep(self._controller._interval_s(TICK_S))
+            await asyncio.sleep(self._controller.interval_s(TICK_S))
             connection = channel.connection
             is_due = self._controller.report() and time.monotonic() >= due_at and connection is not failed_on
             if connection is None or (channel.releases_version == announced and not is_due):

@@ -28,7 +28,7 @@ from edge.serving.servers import Poll, Servers
 from edge.spool import standby
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError
-from fl.link.serving_report import _SCHEMA_WAIT, ServedModel, shortened, without_metrics
+from fl.link.serving_report import SCHEMA_WAIT, ServedModel, shortened, without_metrics
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
 from fl.serving import directory, drift
@@ -167,7 +167,7 @@ class Controller:
             for other in self._entries.values():  # another project may have used the alias's directory
                 self._expire(other)
             self._volume.commit(release.alias, release.number, staged)
-            entry.model._install(release, key, time.time())
+            entry.model.install(release, key, time.time())
             entry.model.monitoring.health.pop(str(release.number), None)
             entry.note = None
             self._publish(entry)
@@ -225,13 +225,13 @@ class Controller:
                 if self._urgent() != before:
                     before = self._urgent()
                     self._on_change()
-                await asyncio.sleep(self._interval_s(TICK_S))
+                await asyncio.sleep(self.interval_s(TICK_S))
         finally:
             with self._lock:
                 for entry in self._entries.values():
                     entry.model.flush_monitoring()
 
-    def _interval_s(self, active_s: float) -> float:
+    def interval_s(self, active_s: float) -> float:
         """Return the interval of a periodic check, which is longer at a site in standby that serves nothing."""
         is_serving = self._entries or (self._policy and self._policy.models)
         return active_s if is_serving else standby.interval_s(self._home, active_s)
@@ -404,9 +404,9 @@ class Controller:
                 latest, state, since_s, reasons = note.number, note.state, note.since_s, [Reason(note.reason)]
             elif note.state == "refused" and not (note.number == latest and state in FINAL_STATES):
                 reasons.append(Reason(f"refused: {note.reason}"))
-        if rollout.candidate and rollout.candidate.number == latest and (difference := model._unaccepted(latest)):
+        if rollout.candidate and rollout.candidate.number == latest and (difference := model.unaccepted(latest)):
             state = "waiting"
-            reasons.insert(0, Reason(f"{_SCHEMA_WAIT} (fl site model accept {model.alias}): {difference}"))
+            reasons.insert(0, Reason(f"{SCHEMA_WAIT} (fl site model accept {model.alias}): {difference}"))
         if state == "loading" and not self._poll.statuses:
             reasons.append(Reason("waiting for a model server"))
         reasons.append(model.warning)

@@ -24,7 +24,7 @@ from edge.serving.rollout import Installed, Reason, Rollout
 from edge.serving.servers import Poll
 from fl.config import load, to_dict
 from fl.errors import ConfigError, FLError, StorageError
-from fl.link.serving_report import _SCHEMA_FAILURE
+from fl.link.serving_report import SCHEMA_FAILURE
 from fl.serving import directory, drift
 from fl.serving.release import Release
 from fl.serving.status import VersionStatus
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 ROLLOUT_FILE, MONITOR_FILE = "rollout.json", "monitor.json"
 ROLLBACK_REQUEST, RESET_REQUEST = "request.rollback-", "request.reset-baseline"
-_SCHEMA_FILE, _ACCEPT_REQUEST = "schema.json", "request.accept-"
+_SCHEMA_FILE, ACCEPT_REQUEST = "schema.json", "request.accept-"
 SAVE_EVERY_S = 5.0
 LOAD_WITHIN_S = 600.0
 """Time after which a candidate fails if servers are still loading it, or refuse all connections."""
@@ -105,7 +105,7 @@ class Model:
         """Return a version's counters."""
         return self.monitoring.health.setdefault(str(number), Health())
 
-    def _install(self, release: Release, key: str, now_s: float) -> None:
+    def install(self, release: Release, key: str, now_s: float) -> None:
         """Make a release the candidate.
 
         Raises:
@@ -115,7 +115,7 @@ class Model:
             self._write_schema(_SchemaChange(number=release.number))
         self.advance(self.rollout.install(dataclasses.replace(release, has_new_schema=None), key, now_s))
 
-    def _unaccepted(self, number: int) -> str:
+    def unaccepted(self, number: int) -> str:
         """Return the difference for which a candidate awaits the owner's acceptance; empty if it does not."""
         return self._schema.difference if self._schema.number == number and not self._schema.is_accepted else ""
 
@@ -178,7 +178,7 @@ class Model:
                 self.monitoring.baselines = drift.Monitor(epoch=secrets.token_hex(4))
                 self.flush_monitoring()
                 log.info("model %s: the owner reset the drift baseline", self.alias)
-            elif request.name == f"{_ACCEPT_REQUEST}{self._schema.number}":
+            elif request.name == f"{ACCEPT_REQUEST}{self._schema.number}":
                 try:
                     self._write_schema(dataclasses.replace(self._schema, is_accepted=True))
                     log.info("model %s v%d: the owner accepted its new schema", self.alias, self._schema.number)
@@ -255,7 +255,7 @@ class Model:
         reason = _load_failure(statuses)
         difference = next((found.schema_difference for found in statuses if found and found.schema_difference), "")
         if self._schema.number != candidate.number:
-            reason = reason or (Reason(f"{_SCHEMA_FAILURE}: {difference}") if difference else None)
+            reason = reason or (Reason(f"{SCHEMA_FAILURE}: {difference}") if difference else None)
         elif statuses and is_ready and not self._schema.is_accepted and difference != self._schema.difference:
             self._write_schema(dataclasses.replace(self._schema, difference=difference))
         if reason is None and has_shadow:
@@ -264,7 +264,7 @@ class Model:
             reason = Reason(f"no model server loaded it within {LOAD_WITHIN_S:g} s")
         if reason is not None:
             self.change(allowed.reject(candidate.number, reason, now_s))
-        elif is_ready and (statuses or allowed.state == "shadow") and not self._unaccepted(candidate.number):
+        elif is_ready and (statuses or allowed.state == "shadow") and not self.unaccepted(candidate.number):
             # After a shadow period it has passed its checks, so it is activated even if the servers are scaled to zero.
             if is_over:
                 self.advance(allowed.activate(now_s))

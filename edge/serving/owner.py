@@ -9,7 +9,7 @@ import time
 
 from edge.home import Home
 from edge.serving import overview
-from edge.serving.model import _ACCEPT_REQUEST, RESET_REQUEST, ROLLBACK_REQUEST, directory_of
+from edge.serving.model import ACCEPT_REQUEST, RESET_REQUEST, ROLLBACK_REQUEST, directory_of
 from edge.serving.overview import ModelOverview
 from edge.serving.summary import ServingSummary
 from fl.config import names, unknown
@@ -111,7 +111,7 @@ def request_reset(home: Home, model: ModelOverview, *, is_running: bool) -> bool
     return _request(home, model, RESET_REQUEST, is_running)
 
 
-def _request_acceptance(home: Home, model: ModelOverview, number: int, *, is_running: bool) -> bool:
+def request_acceptance(home: Home, model: ModelOverview, number: int, *, is_running: bool) -> bool:
     """Accept a candidate's new schema. Return whether the link has stored that; otherwise the request stays.
 
     Raises:
@@ -125,7 +125,7 @@ def _request_acceptance(home: Home, model: ModelOverview, number: int, *, is_run
             f"v{model.candidate} of {alias} awaits your acceptance, not v{number}",
             hint=f"review its changes with fl site model status {alias}",
         )
-    return _request(home, model, f"{_ACCEPT_REQUEST}{number}", is_running)
+    return _request(home, model, f"{ACCEPT_REQUEST}{number}", is_running)
 
 
 def _request(home: Home, model: ModelOverview, name: str, is_running: bool) -> bool:

@@ -207,7 +207,7 @@ def _parallel_check(device: str, count: int) -> Check:
 
     name, fix = "data parallel", "leave data_parallel unset; NCCL_DEBUG=INFO shows why NCCL fails"
     try:
-        error = selftest._parallel_error(device, count)
+        error = selftest.parallel_error(device, count)
     except RuntimeError as err:
         return Check(name, "warning", _first_line(err), fix)
     detail, values = f"relative error of {count} devices against one: {error:.1g}", {"count": count, "error": error}

@@ -63,7 +63,7 @@ def _with_app(entry: Entry) -> Entry:
     """Add the digest of the built-in tasks' bundle, which ``apps.allow`` may list, and those releases did not note."""
     if entry.scope.app or entry.notes.app:
         return entry
-    digest = hashlib.sha256(signing._task_bundle({})).hexdigest()
+    digest = hashlib.sha256(signing.task_bundle({})).hexdigest()
     return dataclasses.replace(entry, notes=dataclasses.replace(entry.notes, app=digest))
 
 
@@ -169,7 +169,7 @@ def _may_have_been_removed(
     if any((other.removed_s or 0) > at_s for other in same):
         return True
     try:
-        removed = state_directory.contract(dataset_edits._removed(home), home.path)
+        removed = state_directory.contract(dataset_edits.read_removed(home), home.path)
     except FLError:
         return True
     is_listed = any((other["name"], other["path"]) == (name, identity.path) for other in removed)

@@ -23,4 +23,4 @@ def upgrade(home: Home, policy: Policy) -> None:
         need = coverage.of_study(home, policy, entry)
         gaps = set(policy_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
         gaps.update(key for key in need.coverage.gaps if key.startswith(("analysis:", "by_site")))
-        store._write_shown(home, entry.scope, dataclasses.replace(need.coverage, gaps=frozenset(gaps)))
+        store.write_shown(home, entry.scope, dataclasses.replace(need.coverage, gaps=frozenset(gaps)))

@@ -115,7 +115,7 @@ class Aggregator:
         self.terms, self.quorum, self._queries = private.terms_of(config), 1, 0
         self.needs_all, self.refusals = False, set[str]()
         self.label = "measure"
-        self._is_optional = False
+        self.is_optional = False
         """Whether a site that fails still takes part in the run, so that the journal must not call it excluded."""
         self._open_session: AggregatorSession | None = None
         self._held: set[str] = set()
@@ -222,7 +222,7 @@ class Aggregator:
         def on_failure(reply: Reply, failure: Failure, waited_s: float) -> None:
             if failure.until_s is None:
                 failures[reply.site] = failure.reason
-                if self._is_optional:
+                if self.is_optional:
                     return
                 reply = dataclasses.replace(reply, request=dataclasses.replace(reply.request, phase="initialise"))
             self.exchange.record_failure(reply, failure, waited_s)
@@ -346,7 +346,7 @@ class Aggregator:
         is_waiting = failure.until_s is not None and (is_query or is_pending(failure.cause))
         if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
-        elif self._is_optional and failure.until_s is None:
+        elif self.is_optional and failure.until_s is None:
             return
         elif not is_query and not self.exchange.journal.state.initialised:
             request = dataclasses.replace(reply.request, phase="initialise")

@@ -19,7 +19,7 @@ from fl.runfile import SecAggSection
 from fl.secagg import clipping_flags
 from fl.secagg.config import RoundConfig
 from fl.secagg.masked_sum import RoundSum
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from fl.system.text import counted
 from fl.updates.variables import PREFIX
 
@@ -61,7 +61,7 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
         if (sites := ranges.limited_by) and not section.clip_grows:
             fix += (
                 f"; for the wide encoding of buffers, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
-                f"have a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
+                f"have a secagg.max_clip of at least {WIDE_CLIP:.2g} in the policy"
             )
         yield (
             with_tag(

@@ -39,7 +39,7 @@ class Plan:
 
 def min_sites_online(config: RoundConfig, online: int, *, minimum: int = 1) -> int:
     """Return how many sites must be online to open a round: ``min_online``, and enough for the quorum."""
-    return max(minimum, config._min_sites(online))
+    return max(minimum, config.min_sites(online))
 
 
 def plan(config: RoundConfig, online: Sequence[str], landed: Iterable[str], *, seed: int, minimum: int = 1) -> Plan:

@@ -18,11 +18,11 @@ from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.errors import RosterError
 from fl.secagg.identity import Identity
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
 from fl.secagg.vectors import vector_digest
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +42,7 @@ class Credentials:
     """The file that is checked for newer rosters."""
 
     def __post_init__(self) -> None:
-        _convert_paths(self, "roster_file")
+        convert_paths(self, "roster_file")
 
     @classmethod
     def from_directory(cls, directory: Path | str) -> Credentials:
@@ -126,7 +126,7 @@ class Credentials:
         sizes = tuple(int(np.prod(shape)) for _, shape in layout.entries)
         wide = set(wide)
         strict = set(strict)
-        clips = {**(clips or {}), **dict.fromkeys(wide, _WIDE_CLIP)}
+        clips = {**(clips or {}), **dict.fromkeys(wide, WIDE_CLIP)}
         ranges = tuple(clips.get(name, section.clip) for name, _ in layout.entries)
         private: dict[str, Any] = {}
         if terms:
@@ -162,5 +162,5 @@ class Credentials:
             authority=self.authority,
             identity=self.identity,
             sites=sites,
-            model=vector_digest(model_P, algorithm=config._algorithm),
+            model=vector_digest(model_P, algorithm=config.algorithm),
         )

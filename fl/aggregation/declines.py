@@ -15,7 +15,7 @@ from fl.causes import Cause
 from fl.errors import RunError
 from fl.secagg.errors import DeclinedError
 from fl.secagg.parameters import MAX_DECLINES
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 
 MAX_NAMED_SITES = 3
 
@@ -76,7 +76,7 @@ def check_repeatable(
 def _range_hint(ranges: Ranges) -> str:
     if sites := ranges.limited_by:
         return (
-            f"scale the data, ask the owner of {_named(sites)} for a secagg.max_clip of {_WIDE_CLIP:.2g} or more, "
+            f"scale the data, ask the owner of {_named(sites)} for a secagg.max_clip of {WIDE_CLIP:.2g} or more, "
             "or set secagg.clip to accept clipping"
         )
     return "lower the learning rate or scale the data; or set secagg.clip to the largest change of a parameter"

@@ -55,11 +55,11 @@ class Exchange(Waiter):
         super().__init__(journal, sites, config, minimum=minimum)
         self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
-        self._on_early_reply: Callable[[Reply], bool] | None = None
+        self.on_early_reply: Callable[[Reply], bool] | None = None
         """During a head start: called first for each reply that is not awaited; returns whether it has used it."""
         self.screen: Callable[[Reply], Reply] = lambda reply: reply
         """Called for each reply before it is used; it may add warnings, or turn the reply into a failure."""
-        self._is_retry_futile: Callable[[], bool] = lambda: False
+        self.is_retry_futile: Callable[[], bool] = lambda: False
         """Whether another attempt would fail like the last one, which only a simulation can determine."""
         self.agreed: Mapping[str, Any] = {}
         """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""
@@ -76,7 +76,7 @@ class Exchange(Waiter):
         self.not_awaited = set(journal.state.continued_without)
         """The sites that no final step waits for any longer; see ``fl.workflows.all_sites``."""
         self._lineage: data_checks.Lineage | None = None
-        self._late_failures: dict[str, bool] = {}
+        self.late_failures: dict[str, bool] = {}
         """Whether each site's latest late reply was a failure, which the journal does not record."""
 
     def use_split(self, method: str, lineage: data_checks.Lineage | None, *, is_by_content: bool = True) -> None:
@@ -158,7 +158,7 @@ class Exchange(Waiter):
 
     def _sleep(self, seconds: float) -> None:
         """Sleep between requests, or until the reply to a probe or to an early request arrives."""
-        if not (self.approvals.is_probing or self._on_early_reply):
+        if not (self.approvals.is_probing or self.on_early_reply):
             self.journal.clock.sleep(seconds)
             return
         for reply in self.sites.replies(seconds):
@@ -166,26 +166,26 @@ class Exchange(Waiter):
 
     def _handle_other(self, reply: Reply) -> bool:
         """Process the reply to a probe or to an earlier request; return whether it counts for the open round."""
-        if self._on_early_reply and self._on_early_reply(reply):
+        if self.on_early_reply and self.on_early_reply(reply):
             return False
         replied_to = reply.request
         self.stop_at_fault(reply, reply.failure)
         if missing_state.is_reported(reply) and missing_state.is_still_needed(self.journal.state, reply):
             raise missing_state.error(self.journal, [reply.site])
-        self._outages.note_room(reply)
+        self.outages.note_room(reply)
         if replied_to == PROBE:
             self.approvals.on_probe_reply(reply)
             if reply.failure and reply.failure.until_s is not None:
                 self.record_failure(reply, reply.failure, 0.0)
         elif replied_to.stage != "forget" and not _is_query(replied_to):  # otherwise it is no longer needed
             self.journal.append(events.ReplyLate(round=replied_to.round, phase=replied_to.phase, site=reply.site))
-            self._late_failures[reply.site] = reply.failure is not None
+            self.late_failures[reply.site] = reply.failure is not None
             return self.on_late_reply(reply)
         return False
 
     def _check_own_disk(self) -> None:
         """Exit instead of blaming a site for a reply that the centre cannot store. The scheduler waits for space."""
-        if self._suspender.is_enabled and disk._is_full(directory := self.journal.directory):
+        if self.suspender.is_enabled and disk.is_full(directory := self.journal.directory):
             live.mark_full(directory)
             raise StorageError(
                 f"cannot write the sites' replies: the disk of {directory} is full", cause=Cause.UNWRITABLE
@@ -233,7 +233,7 @@ class Exchange(Waiter):
                     all_online_at = now
                 if now - all_online_at > self.config.rejoin_s:
                     return
-            window._observe(waiting)
+            window.observe(waiting)
             read_until_s = until_s()
             if read_until_s is not None:
                 left_s = read_until_s - clock.unix_time()
@@ -258,16 +258,16 @@ class Exchange(Waiter):
                     if missing_state.is_reported(reply):
                         lacking = missing_state.with_others(self.journal, self.sites, reply, arrived, waiting)
                         raise missing_state.error(self.journal, lacking)
-                    classified = self._receive(reply)
-                    window._on_reply(reply)
+                    classified = self.receive(reply)
+                    window.on_reply(reply)
                     yield classified, window.passed_s
             self.journal.flush()  # one sync for the replies that arrived together
 
-    def _receive(self, reply: Reply) -> Reply:
+    def receive(self, reply: Reply) -> Reply:
         """Record an awaited reply's outage, approval and data checks, and return it with its failure's code."""
         if missing_state.is_reported(reply):  # in a head start
             raise missing_state.error(self.journal, [reply.site])
-        self._outages.note_reply(reply)
+        self.outages.note_reply(reply)
         if reply.failure:
             self._check_own_disk()
             self.failures[reply.site] = reply.failure

@@ -20,7 +20,7 @@ from fl.runfile import RunConfig
 from fl.secagg import comparison
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.sidevector import SUM
 from fl.tasks.weights.frozen import base_of
 from fl.tasks.weights.outline import Outline
@@ -110,7 +110,7 @@ class InitialSums:
             bounds = {name: total.side.totals.get(key) or 1.0 for name, key in keys.items()}
             sites = total.survivors
         clips = {name: bound for name, bound in bounds.items() if name not in wide}
-        shifts = {name: max(0, math.frexp(bound / _WIDE_CLIP)[1]) for name, bound in bounds.items() if name in wide}
+        shifts = {name: max(0, math.frexp(bound / WIDE_CLIP)[1]) for name, bound in bounds.items() if name in wide}
         step = build.as_step(AverageModels, shifts=shifts)
         total = self._sum(step, layout, sites, excluded, metrics=(), clips=clips, wide=wide, strict=names)
         means = layout.split(total.mean_P)

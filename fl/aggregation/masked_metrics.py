@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from fl.journal import events
 from fl.journal.state import RunState
-from fl.metrics import _PERSONALISED, combining, pooled, ranking
+from fl.metrics import PERSONALISED, combining, pooled, ranking
 from fl.protocol import metric_parts
 from fl.protocol.contributors import UNCOUNTED, Count
 from fl.runfile import RunConfig, SecAggSection
@@ -28,7 +28,7 @@ def of_run(config: RunConfig, in_code: Iterable[str]) -> tuple[str, ...]:
     evaluation = config.evaluation
     names = list(revealed(config.secagg, (*(evaluation.directions or ()), *in_code)))
     if evaluation.best_by or evaluation.patience:
-        names.append((evaluation.best_by or "loss").removeprefix(_PERSONALISED))
+        names.append((evaluation.best_by or "loss").removeprefix(PERSONALISED))
     return tuple(combining.own_names(names))
 
 

@@ -13,7 +13,7 @@ from fl.aggregation.waiting import site_times
 from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import Layout
 from fl.journal.events import RoundOpened
-from fl.protocol.operations import _BUFFERS, Initialise, Operation, Ping
+from fl.protocol.operations import BUFFERS, Initialise, Operation, Ping
 from fl.protocol.port import Reply
 from fl.runfile import SecAggSection
 from fl.secagg.clipping_flags import MAX_CLIP
@@ -62,7 +62,7 @@ class Negotiation:
     def _ask_for_buffers(self, opened: RoundOpened, sites: Sequence[str], statistics: list[str]) -> None:
         for site in sites[:MAX_SITES_FOR_BUFFERS]:
             for reply in self._ask(opened, Initialise(list_buffers=True), [site], opened.deadline_s):
-                if isinstance(names := reply.report.get(_BUFFERS), list):
+                if isinstance(names := reply.report.get(BUFFERS), list):
                     self._buffers = [*statistics, *map(str, names)]
             if self._buffers is not None:
                 return

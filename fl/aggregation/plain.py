@@ -110,15 +110,15 @@ class PlainCollector:
         if early:  # as before a round that opens after the evaluation
             self.exchange.await_return(set(opened.cohort) - early.asked, reads_replies=True)
             self._early = None
-            self.exchange._on_early_reply = None
+            self.exchange.on_early_reply = None
         is_resumed = resumed and early is None and isinstance(self.exchange.sites, OutlivesEngine)
         reason = self._collect(early or _EarlyRequests(opened, self._request(opened)), is_resumed=is_resumed)
         return Collected(reason.text, tuple(sorted(self.journal.state.round(opened.round).landed)), cause=reason.cause)
 
-    def _ask_early(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
+    def ask_early(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
         """Ask those of some sites that have not been asked yet, before the attempt is collected."""
         early = self._early = self._early or _EarlyRequests(opened, self._request(opened))
-        self.exchange._on_early_reply = self._store_early
+        self.exchange.on_early_reply = self._store_early
         if to_ask := [site for site in sites if site not in early.asked]:
             with self._broadcast.open() as model:
                 self.exchange.sites.ask(to_ask, early.request, model)
@@ -133,7 +133,7 @@ class PlainCollector:
         waited_s = round(self.journal.clock.monotonic() - early.sent_at.pop(reply.site), 3)
         with self._broadcast.open() as model:
             layout = model.layout
-        timed = _with_timing(self.exchange._receive(reply), 0.0, is_resumed=False)
+        timed = _with_timing(self.exchange.receive(reply), 0.0, is_resumed=False)
         self.exchange.process_reply(timed, waited_s, partial(self._store, layout, waited_s))
         return True
 

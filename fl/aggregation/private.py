@@ -51,7 +51,7 @@ def terms_of(config: RunConfig) -> Terms | None:
     )
 
 
-def _lacks_accuracy(state: RunState) -> bool:
+def lacks_accuracy(state: RunState) -> bool:
     """Whether a site has reported that the task has no accuracy, so that its place in the sums holds only noise."""
     groups = (state.warnings, *state.data_warnings.values())
     return any(has_tag(warning, Tag.NO_ACCURACY) for warnings in groups for warning in warnings)

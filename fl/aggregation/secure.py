@@ -68,7 +68,7 @@ _PUBLISH_EVERY_S = 0.25
 _RUN_RESTARTED = "the run has restarted at the centre since the round began"
 
 
-def _require_masking(
+def require_masking(
     exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
 ) -> Credentials:
     """Check that a run can use secure aggregation, make it wait for enough sites, and return its credentials."""
@@ -89,7 +89,7 @@ class SecureCollector:
         self, exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
     ) -> None:
         assert config.secagg
-        credentials = _require_masking(exchange, strategy, config, credentials)
+        credentials = require_masking(exchange, strategy, config, credentials)
         self.exchange = exchange
         self.strategy = strategy
         self.config = config
@@ -125,7 +125,7 @@ class SecureCollector:
         started = self.journal.clock.monotonic()
         if resumed:
             self._ranges = store.ranges()
-            self._uses_blake3 = store._uses_blake3
+            self._uses_blake3 = store.uses_blake3
         else:
             self._negotiate(opened)
         session = self._session(opened)
@@ -320,7 +320,7 @@ class SecureCollector:
                 next_clips = self._next_ranges(opened.round, mean_P)
         sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
-            _, digest = spool.spool(sum_path, layout.split(mean_P), layout, algorithm=session.config._algorithm)
+            _, digest = spool.spool(sum_path, layout.split(mean_P), layout, algorithm=session.config.algorithm)
         except spool.UnusableError as err:
             raise RunError(f"round {opened.round}: the sum cannot be used: {err.message}") from err
         self.masking.save_receipt(result, directory / "receipt.json", directory / ROSTER)
@@ -493,7 +493,7 @@ class _Attempt(SessionCallbacks):
         """Save the replies to the open stage for the status of a centre's run."""
         journal = self._collector.journal
         now = journal.clock.monotonic()
-        if not self._collector.exchange._suspender.is_enabled or now - self._published_at < _PUBLISH_EVERY_S:
+        if not self._collector.exchange.suspender.is_enabled or now - self._published_at < _PUBLISH_EVERY_S:
             return
         if len(waiting) != self._published_waiting:
             stage = live.OpenStage(

@@ -34,7 +34,7 @@ class SessionStore:
         self._stored_events = 0
 
     @property
-    def _uses_blake3(self) -> bool:
+    def uses_blake3(self) -> bool:
         return self._blake3.exists()
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fl.journal.state import RoundState, RunState
-from fl.protocol.operations import Personalise, _is_interval_query, asks_for_update, computes, operation_of
+from fl.protocol.operations import Personalise, asks_for_update, computes, is_interval_query, operation_of
 from fl.protocol.port import Request
 from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
@@ -18,7 +18,7 @@ def state_ref_for(config: RunConfig, state: RunState, site: str, request: Reques
         return None
     if not config.uses_site_state:  # the rounds stay as they are without a baseline
         operation = operation_of(request)
-        has_results = isinstance(operation, Personalise) or _is_interval_query(operation)
+        has_results = isinstance(operation, Personalise) or is_interval_query(operation)
         return StateRef(run=state.run_id) if has_results else None
     if config.privacy:  # its rounds store no version
         return StateRef(run=state.run_id) if isinstance(operation_of(request), Personalise) else None

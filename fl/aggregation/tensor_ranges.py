@@ -16,7 +16,7 @@ import numpy as np
 
 from fl.arrays import F32, Layout
 from fl.runfile import SecAggSection
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from fl.strategies.statistics import MEAN, VARIANCE
 from fl.updates.variables import PREFIX
 
@@ -96,7 +96,7 @@ def select_wide(layout: Layout, always: Collection[str], others: Collection[str]
 
 def announced(value: object) -> float:
     """Return the ``max_clip`` in a site's reply; 0 if it has no valid one."""
-    return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
+    return float(min(value, WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 
 def initial(section: SecAggSection, model: Mapping[str, F32]) -> dict[str, float]:
@@ -149,10 +149,10 @@ def choose(
     if section.l2_clip:  # the wide encoding would escape this bound, which no element exceeds
         large = []
         ranges = dict.fromkeys(names, max(clip, 2 * section.l2_clip)) if level else ranges
-    wide = select_wide(layout, buffers, large, room) if limit >= _WIDE_CLIP else ()
+    wide = select_wide(layout, buffers, large, room) if limit >= WIDE_CLIP else ()
     for name in wide:
         ranges.pop(name, None)
-    needed = _WIDE_CLIP if buffers or large else max(ranges.values(), default=0.0)
+    needed = WIDE_CLIP if buffers or large else max(ranges.values(), default=0.0)
     allowed = {group_of(name): min(value, max(limit, clip)) for name, value in ranges.items()}
     return Ranges(
         wide=wide,
@@ -201,7 +201,7 @@ def grow(
         needed |= {name: max(WIDE_FROM, needed[name]) for name in wide if name in small}
     else:
         needed |= small
-    return ranges | {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
+    return ranges | {group: min(2.0 ** math.ceil(math.log2(value)), WIDE_CLIP) for group, value in needed.items()}
 
 
 def _small_ranges(clip: float, model: Mapping[str, F32], peaks: Mapping[str, float]) -> dict[str, float]:

@@ -19,13 +19,13 @@ from fl.analyses.codec import Field
 from fl.analyses.controlled_cells import Cell
 from fl.analyses.estimates import Estimates
 from fl.analyses.incomplete import Gap
-from fl.analyses.rows import Rows, TableSource, _Nullable
+from fl.analyses.rows import Nullable, Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.arrays import F64, I64, Arrays
 from fl.data import data_warnings, row_rule
 from fl.errors import ConfigError, TaskError
 from fl.queries.evaluation import SelfEvaluating
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
@@ -217,11 +217,11 @@ class Analysis(TableOptions, SelfEvaluating):
         handled = {name for expression in expressions for name in expression.tested_for_na()}
         return [name for name in dict.fromkeys([*self._filter_columns(), *nullable]) if name not in handled]
 
-    def _nullable(self) -> _Nullable:
+    def _nullable(self) -> Nullable:
         """Return the columns for which the rules of ``fl.data.row_rule`` can differ, with their terms."""
         return {}
 
-    def _nullable_at(self, site: Site) -> _Nullable:
+    def _nullable_at(self, site: Site) -> Nullable:
         """Return ``_nullable`` under the site's rule."""
         return self._nullable() if row_rule.of_access(site.access) == row_rule.BY_TERM else {}
 
@@ -239,7 +239,7 @@ class Analysis(TableOptions, SelfEvaluating):
         return rows
 
     def __post_init__(self) -> None:
-        _convert_paths(self, "path")
+        convert_paths(self, "path")
         self.source()
 
     def read(self, site: Site, part: Part = "training") -> Rows:

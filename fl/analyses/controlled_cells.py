@@ -73,7 +73,7 @@ def of_columns(source: TableSource, columns: Iterable[str]) -> Iterator[Cell]:
             cells.append(where(column, is_other, f"a value of {column} that is not recoded", _MERGE))
             yield from (dataclasses.replace(cell, is_recoded=True) for cell in cells)
         for parity in (0, 1):
-            yield where(column, partial(_binary, parity), f"one of the two values of {column}", "remove the column")
+            yield where(column, partial(binary, parity), f"one of the two values of {column}", "remove the column")
 
 
 def where(column: str, test: Callable[[F64], npt.NDArray[np.bool_]], what: str, fix: str) -> Cell:
@@ -101,7 +101,7 @@ def _number(value: object) -> float | None:
     return None
 
 
-def _binary(parity: int, values_N: F64) -> npt.NDArray[np.bool_]:
+def binary(parity: int, values_N: F64) -> npt.NDArray[np.bool_]:
     """Select one of two consecutive integers. In any other column select all rows, so that the cell is not small."""
     is_binary = len(values_N) and np.ptp(values_N) <= 1 and not (values_N % 1).any()
     return np.equal(values_N % 2, parity) if is_binary else np.ones(len(values_N), np.bool_)

@@ -33,7 +33,7 @@ from fl.analyses.survival import proportional_hazards
 from fl.analyses.survival.concordance import count_pairs
 from fl.analyses.survival.intervals import IntervalLikelihood, Intervals
 from fl.analyses.survival.risk_sets import PartialLikelihood, RiskSets
-from fl.analyses.survival.time_grid import _merge_ties
+from fl.analyses.survival.time_grid import merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
 from fl.config.bounds import NonNegative, check_bounds
@@ -139,7 +139,7 @@ class Cox(inference.Regression, TimeToEvent):
 
         fix = "correct it, or exclude such rows with task.filter"
         if self.entry:
-            entry_N, time_N = np.split(_merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
+            entry_N, time_N = np.split(merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
             refuse(entry_N < 0, f"{self.entry} has a negative time", fix)
             refuse(entry_N >= time_N, f"{self.entry} has a time that is not before {self.time}", fix)
         if self.weights:
@@ -153,7 +153,7 @@ class Cox(inference.Regression, TimeToEvent):
         return Scope(terms=self.design.size)
 
     def _cells(self) -> list[Cell]:
-        cells = [ALL, self._events(), *of_columns(self.source(), self.columns), *self.design._cells]
+        cells = [ALL, self._events(), *of_columns(self.source(), self.columns), *self.design.cells]
         cells += of_columns(self.source(), [name for _, name in self._roles()])
         return [*cells, self._compared_events()] if self._roles() else cells
 
@@ -168,7 +168,7 @@ class Cox(inference.Regression, TimeToEvent):
     def _outcomes(self, rows: Rows) -> list[F64]:
         return [rows[self.event]]
 
-    def _informative_outcomes(self, rows: Rows) -> list[F64]:
+    def informative_outcomes(self, rows: Rows) -> list[F64]:
         return [rows[self.event] * self._compared_events().select(rows)]
 
     def _events(self) -> Cell:
@@ -199,7 +199,7 @@ class Cox(inference.Regression, TimeToEvent):
         """Whether the centre asks for the diagnostics of rows that are not independent."""
         return self.robust is not False and bool(step.arguments.get(dependence.KEY))
 
-    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+    def fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
         if self._reveals_site() and step.name in by_site.STEPS:
             return by_site.answer(self, step, rows)

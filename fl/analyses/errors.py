@@ -13,7 +13,7 @@ class TermError(RunError):
 
 
 @contextlib.contextmanager
-def _naming(part: str) -> Iterator[None]:
+def naming(part: str) -> Iterator[None]:
     """Start the message of an error with the name of a study's part, if it has one."""
     try:
         yield

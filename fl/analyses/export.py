@@ -57,11 +57,11 @@ def export_analysis(
         forest = Forest.from_arrays(arrays)
         scores, drawn = export_graphs.tree_ensemble(graph, forest), _at_thresholds(forest, manifest.inputs, generator)
     else:
-        analysis._warn_of_logarithms()
-        linear, values = analysis._linear_model(arrays)
-        constants = dict(zip(analysis._expansion.constants, values, strict=True))
+        analysis.warn_of_logarithms()
+        linear, values = analysis.linear_model(arrays)
+        constants = dict(zip(analysis.expansion.constants, values, strict=True))
         scores = _linear_scores(graph, analysis, linear, manifest.inputs, constants)
-        if analysis._expansion.variables or analysis._expansion.roles:
+        if analysis.expansion.variables or analysis.expansion.roles:
             drawn = _within_domain(analysis, linear, manifest.inputs, constants, generator)
         else:
             drawn = _near_centres(analysis, linear, manifest.inputs, generator)
@@ -74,7 +74,7 @@ def export_analysis(
     inputs = {column: np.concatenate([encoded[column], drawn[column]]) for column in names}
     rows = Rows(values={column: np.concatenate([read[column], drawn[column]]) for column in names})
     if isinstance(analysis, GLM) and analysis.offset:
-        rows = analysis._extend(rows, {analysis.offset: offsets_of(analysis)[0]})
+        rows = analysis.extend(rows, {analysis.offset: offsets_of(analysis)[0]})
     predictions = analysis.predict(arrays, rows)
     if manifest.classes:
         predictions = np.stack([np.zeros(len(rows)), predictions], axis=1)
@@ -86,7 +86,7 @@ def export_analysis(
 def _design_columns(analysis: GLM | Cox) -> list[Expression]:
     # No coefficient belongs to a nullable column itself, so any value that is always finite can take its place.
     derived = {name: apply("is.na", Expression("column", value=name)) for name in analysis._nullable()}
-    derived |= analysis._expansion.columns
+    derived |= analysis.expansion.columns
     return [derived.get(name, Expression("column", value=name)) for name in analysis.design.columns]
 
 
@@ -100,7 +100,7 @@ def _linear_scores(
     names, columns_NC = [spec.name for spec in inputs], export_graphs.INPUT
     if not analysis.design.columns:  # only an offset, whose inputs may be missing
         columns_NC = graph.add("Where", graph.add("IsNaN", columns_NC), 0.0, columns_NC)
-    elif analysis._expansion.columns or analysis._nullable():
+    elif analysis.expansion.columns or analysis._nullable():
         columns_NC = derive(graph, _design_columns(analysis), names, constants)
     scores = export_graphs.linear_predictor(graph, model, columns_NC=columns_NC)
     bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]
@@ -109,7 +109,7 @@ def _linear_scores(
             scores = graph.add("Add", scores, derive(graph, offsets, names, constants))
         if analysis.exposure:
             bounds[-1] = (0, math.inf)
-        if analysis._distribution == "poisson":
+        if analysis.distribution == "poisson":
             scores = graph.add("Exp", scores)
     return export_graphs.nan_unless_between(graph, scores, bounds, optional=[spec.is_optional for spec in inputs])
 

@@ -58,15 +58,15 @@ class GLM(GLMOptions):
 
     def _cells(self) -> list[Cell]:
         source = self.source()
-        if self._distribution != "poisson" and not self.trials:
-            return [ALL, *of_columns(source, [self.target, *source.columns]), *self.design._cells]
+        if self.distribution != "poisson" and not self.trials:
+            return [ALL, *of_columns(source, [self.target, *source.columns]), *self.design.cells]
         events = where(self.target, lambda counts_N: counts_N > 0, f"an event in {self.target}", "add sites")
         others = Cell(f"a non-event in {self.target}", "add sites", lambda rows: self._targets(rows) < 1)
-        return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns), *self.design._cells]
+        return [ALL, events, *[others] * bool(self.trials), *of_columns(source, source.columns), *self.design.cells]
 
     def check_rows(self, rows: Rows) -> None:
         targets_N = rows[self.target]
-        counts = (self.target, self.trials) if self.trials else (self.target,) * (self._distribution == "poisson")
+        counts = (self.target, self.trials) if self.trials else (self.target,) * (self.distribution == "poisson")
         for column in counts:
             if ((rows[column] < 0) | (rows[column] % 1 != 0) | (rows[column] > 2**53)).any():
                 key = "trials" if self.trials else "exposure"
@@ -100,7 +100,7 @@ class GLM(GLMOptions):
         if step.name == "moments":
             fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
             fields |= inference.level_fields(self, step) | dependence.fields(step)
-            return fields | ({"weighted": Moments(7)} if self._is_weighted else {})
+            return fields | ({"weighted": Moments(7)} if self.is_weighted else {})
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
             return newton.fields(parameters) | {"pearson": Moments(int(not self.classes))}
@@ -109,7 +109,7 @@ class GLM(GLMOptions):
         pairs = {"covariances": Reals(parameters * (parameters - 1) // 2)} if step.arguments.get("pairs") else {}
         return {"variances": Reals(parameters), "clusters": Integers(1), **pairs}
 
-    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+    def fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         if self._reveals_site() and step.name in by_site.STEPS:
             return by_site.answer(self, step, rows)
         self._check_name(step)
@@ -139,17 +139,17 @@ class GLM(GLMOptions):
         """Return the log-odds, the mean, or the expected count for the row's exposure."""
         margins_N = self._margins(model, rows) + self._offsets(rows)
         with np.errstate(over="ignore"):
-            return np.exp(margins_N) if self._distribution == "poisson" else margins_N
+            return np.exp(margins_N) if self.distribution == "poisson" else margins_N
 
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]:
         """See ``Analysis``; the loss of a Poisson model is its negative log likelihood."""
         means = dict(super().mean_metrics(predictions_N, rows))
-        if self._distribution == "poisson":
+        if self.distribution == "poisson":
             means["loss"] = evaluation.poisson_loss(predictions_N, rows[self.target])
         return means
 
     def ratio_sums(self, predictions_N: F64, rows: Rows, min_cell: int) -> Mapping[str, tuple[float, float]]:
-        if self._distribution != "poisson":
+        if self.distribution != "poisson":
             return {}
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
 
@@ -190,7 +190,7 @@ class GLM(GLMOptions):
         if self.family == "gaussian":
             targets_N, offsets_N = targets_N - offsets_N, np.zeros(len(rows))
         has_intercept = self.site_effects and len(rows) > 0
-        offsets_N = np.exp(offsets_N) if self._distribution == "poisson" else offsets_N
+        offsets_N = np.exp(offsets_N) if self.distribution == "poisson" else offsets_N
         values: dict[str, npt.ArrayLike] = {
             "outcome": np.stack([targets_N, offsets_N], axis=1),
             "counts": [
@@ -200,7 +200,7 @@ class GLM(GLMOptions):
             ],
             "saturated": [self._saturated(rows)],
         }
-        if self._is_weighted:
+        if self.is_weighted:
             priors_N, trials_N = self._priors(rows), _or_ones(rows, self.trials)
             weighted = [_or_ones(rows, self.weights), priors_N, priors_N * targets_N, priors_N * offsets_N]
             counts = [trials_N, trials_N * targets_N, (targets_N < 1) & (self.family == "binomial")]
@@ -225,7 +225,7 @@ class GLM(GLMOptions):
         if self.site_effects:
             margins_N += family.intercept(margins_N, targets_N, priors_N=priors_N)
         return _LocalFit(
-            rows, basis, family.fitted(margins_N, targets_N)._times(priors_N), is_profiled=self.site_effects
+            rows, basis, family.fitted(margins_N, targets_N).times(priors_N), is_profiled=self.site_effects
         )
 
 

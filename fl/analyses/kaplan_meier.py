@@ -25,7 +25,7 @@ from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.analyses.survival import clustered, log_rank, private_survival
 from fl.analyses.survival.survival_curve import Curve, count_at_risk, estimate_curve
-from fl.analyses.survival.time_grid import TimeGrid, _merge_ties
+from fl.analyses.survival.time_grid import TimeGrid, merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, I64, Arrays
 from fl.config.bounds import PositiveInt, check_bounds
@@ -101,7 +101,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
                 hint='compare groups with task.by, or adjust for columns with name = "cox"',
             )
         self._apply_formula("time", "event")
-        derived = self._expansion.roles
+        derived = self.expansion.roles
         if self.by in (self.time, self.event):
             raise ConfigError(f"task.by is {self.by}, which is the outcome", hint="name a column that defines groups")
         if self.by is not None and self.by not in (*self.categories, *self.yes_no, *derived):
@@ -111,7 +111,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
             )
         if self.by in derived and len(set(self.group_names())) < len(self.group_names()):
             raise ConfigError(f"task.formula: {self.by} has a level twice", hint="leave one out")
-        used = (self.by, self.time, self.event, *self._filter_columns(), *self._read_for(*derived))
+        used = (self.by, self.time, self.event, *self._filter_columns(), *self.read_for(*derived))
         for key in ("categories", "dates", "yes_no"):
             if unused := [name for name in getattr(self, key) if name not in used]:
                 raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")
@@ -125,7 +125,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
         if len(self.times or ()) > _MAX_TIMES:
             raise ConfigError(f"task.times has more than {_MAX_TIMES} values", hint="name fewer")
         for time in self.times or ():
-            if not 0 <= time <= self.until or grid.indices(np.array(time)) != grid._round(np.array(time), np.floor):
+            if not 0 <= time <= self.until or grid.indices(np.array(time)) != grid.round(np.array(time), np.floor):
                 raise ConfigError(
                     f"task.times has {time:.15g}, which is not a multiple of task.step from 0 to task.until",
                     hint=f"name multiples of {self.step:.15g} up to {self.until:.15g}, or change those keys",
@@ -136,13 +136,13 @@ class KaplanMeier(WithFormula, TimeToEvent):
         return self.table_with(*filter(None, [self.by, self.entry]))
 
     def _cells(self) -> Sequence[Cell]:
-        return self._expansion.design._cells
+        return self.expansion.design.cells
 
     def check_rows(self, rows: Rows) -> None:
         """Also refuse a row that is never at risk."""
         super().check_rows(rows)
         if self.entry:
-            entry_N, time_N = np.split(_merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
+            entry_N, time_N = np.split(merge_ties(np.concatenate([rows[self.entry], rows[self.time]])), 2)
             if ((entry_N < 0) | (entry_N >= time_N)).any():
                 raise TaskError(
                     f"column {self.entry} has a time that is negative, or not before {self.time}",
@@ -150,7 +150,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
                     public=True,
                 )
 
-    def _named(self) -> list[int]:
+    def named(self) -> list[int]:
         """Return the grid indices of ``times`` in order."""
         return sorted(set(self.grid().indices(np.array(self.times or (), np.float64)).tolist()))
 
@@ -159,13 +159,13 @@ class KaplanMeier(WithFormula, TimeToEvent):
         if not self.entry:
             return np.zeros(len(rows), np.int64)
         grid, entry_N = self.grid(), rows[self.entry]
-        return np.minimum(grid._round(entry_N, np.floor) + (entry_N > 0), grid.indices(rows[self.time]))
+        return np.minimum(grid.round(entry_N, np.floor) + (entry_N > 0), grid.indices(rows[self.time]))
 
     def group_names(self) -> tuple[str, ...]:
         """Return the name of each curve."""
         if self.by is None:
             return ("all",)
-        if derived := self._expansion.roles.get(self.by):
+        if derived := self.expansion.roles.get(self.by):
             return derived.levels or ("FALSE", "TRUE")
         if self.by in self.categories:
             return tuple(str(tables.as_text(value)) for value in self.categories[self.by])
@@ -182,8 +182,8 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     def scope(self) -> Scope:
         """See ``Analysis``. A formula that computes with times can resolve them more finely than any step."""
-        derived = self._expansion.roles
-        computes_with_times = {self.time, self.entry} & {*derived, *self._read_for(*derived)}
+        derived = self.expansion.roles
+        computes_with_times = {self.time, self.entry} & {*derived, *self.read_for(*derived)}
         return Scope(time_step=0.0 if computes_with_times else self.step)
 
     def fields(self, step: Step) -> Mapping[str, Field]:
@@ -199,7 +199,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
             fields["entries"] = Integers(groups * (self.grid().shape[2] + 1))
             fields["is_rounded"] = Integers(1)
         if self.times:
-            fields["at_risk"] = Integers(len(self._named()) * 2 * groups)
+            fields["at_risk"] = Integers(len(self.named()) * 2 * groups)
         if self._cells():
             fields["rows in cells"] = Integers(len(self._cells()))
         return fields | dependence.fields(step)
@@ -217,17 +217,17 @@ class KaplanMeier(WithFormula, TimeToEvent):
         found: dict[str, Any] = {"counts": counts, "excess": excess_G, "covariances": covariances}
         first_N, index_N, slots = self._entries(rows), group_N.astype(np.int64), grid.shape[2] + 1
         if entry_N is not None:
-            is_rounded_N = grid.indices(entry_N) != grid._round(entry_N, np.floor)
+            is_rounded_N = grid.indices(entry_N) != grid.round(entry_N, np.floor)
             found["is_rounded"] = [int(is_rounded_N[entry_N < self.until].any())]
             found["entries"] = np.bincount(index_N * slots + first_N, minlength=grid.groups * slots)
         if self.times:
-            last_N, people_N = grid._round(time_N, np.floor), rows._person_keys()
+            last_N, people_N = grid.round(time_N, np.floor), rows._person_keys()
             found["at_risk"] = [
                 (
                     np.bincount(index_N[it], minlength=grid.groups),
                     people_counts.count(index_N[it], people_N[it], grid.groups),
                 )
-                for it in ((first_N <= index) & (index <= last_N) for index in self._named())
+                for it in ((first_N <= index) & (index <= last_N) for index in self.named())
             ]
         if self._cells():
             found["rows in cells"] = [np.count_nonzero(cell.select(rows)) for cell in self._cells()]
@@ -291,7 +291,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
                     options.min_cell,
                     shares=shares[group],
                     waiting_T=waiting_GT[group],
-                    named=self._named(),
+                    named=self.named(),
                     variance_T=None if variances_GT is None else variances_GT[group],
                 )
                 for group in range(len(names))
@@ -301,7 +301,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
         excess_G, pooled_Q = log_rank.sums_of_counts(events_GT, at_risk_GT)
         stratified_Q = total["covariances"]
         if dependent := dependence.read(total, self.group):
-            ends = [curve._ends for curve in curves]
+            ends = [curve.ends for curve in curves]
             periods = clustered.Periods.of(ends, events_GT, events_GT + censored_GT, at_risk_GT, options.min_cell)
             by_cluster = yield periods.step()
             curves = estimate(periods.variances(by_cluster, events_GT, at_risk_GT))
@@ -386,8 +386,8 @@ class KaplanMeier(WithFormula, TimeToEvent):
     def _at_named_times(self, curves: list[Curve], at_risk: I64, min_cell: int) -> Iterator[dict[str, Any]]:
         by_group = at_risk.reshape(-1, 2, len(curves)).T
         for name, curve, (rows_K, people_K) in zip(self.group_names(), curves, by_group, strict=True):
-            for index, rows, people in zip(self._named(), rows_K, people_K, strict=True):
-                exact = curve._named.get(index, {})
+            for index, rows, people in zip(self.named(), rows_K, people_K, strict=True):
+                exact = curve.named.get(index, {})
                 is_shown = not rows or (people >= min_cell and bool(exact or not index))
                 yield {
                     "group": name,

@@ -49,4 +49,4 @@ def offsets_of(analysis: Analysis) -> list[Expression]:
     if not (isinstance(analysis, GLM) and (name := analysis.offset or analysis.exposure)):
         return []
     column = Expression("column", value=name)
-    return [apply("Log", column) if analysis.exposure else analysis._expansion.roles.get(name, column)]
+    return [apply("Log", column) if analysis.exposure else analysis.expansion.roles.get(name, column)]

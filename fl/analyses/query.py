@@ -17,7 +17,7 @@ import numpy as np
 from fl.analyses import controlled_cells, coverage, exclusions, incomplete, omissions
 from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
-from fl.analyses.errors import _naming
+from fl.analyses.errors import naming
 from fl.analyses.omissions import Omission
 from fl.analyses.row_cache import RowCache
 from fl.analyses.steps import Step, Total
@@ -45,7 +45,7 @@ PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
 _JOINED = "parts"
 """The step of a study's query."""
 
-_ROWS = RowCache()
+ROWS = RowCache()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -107,13 +107,13 @@ class AnalysisQuery(Query):
             step=step.name,
             arguments=dict(step.arguments),
             arrays=_digest(step.arrays),
-            length=_length(_fields(analysis, step, number, cells)),
+            length=_length(fields_of_step(analysis, step, number, cells)),
             cells=cells or None,
             by_term=by_term or None,
         )
 
     @staticmethod
-    def _join(
+    def join(
         parts: Mapping[str, tuple[AnalysisQuery, Arrays | None]], omission: Omission
     ) -> tuple[AnalysisQuery, Arrays | None]:
         """Return the query and the tensors that carry those of a study's parts."""
@@ -130,7 +130,7 @@ class AnalysisQuery(Query):
         )
         return query, arrays or None
 
-    def _split(self, sum_P: I64) -> dict[str, I64]:
+    def split(self, sum_P: I64) -> dict[str, I64]:
         """Return the sum of each part of a joined query."""
         names = sorted(self.arguments.keys() - {omissions.KEY})
         ends = np.cumsum([HEAD + PREFIX.size, *(self.arguments[name]["length"] for name in names)])
@@ -142,29 +142,29 @@ class AnalysisQuery(Query):
         parts = [it for name, it in self.arguments.items() if name != omissions.KEY]
         return self.step == _JOINED and all(isinstance(it, Mapping) and "length" in it for it in parts)
 
-    def _omitted(self) -> Omission:
+    def omitted(self) -> Omission:
         """Return what a joined query leaves out of its study."""
         return load(Omission, self.arguments.get(omissions.KEY, {}))
 
-    def _covered(self, task: Analysis) -> Mapping[str, Analysis]:
+    def covered(self, task: Analysis) -> Mapping[str, Analysis]:
         """Return the parts, finished or not, on whose rows the answer may depend."""
-        return task._parts_without(self._omitted()) if isinstance(task, Study) else task._parts()
+        return task.parts_without(self.omitted()) if isinstance(task, Study) else task._parts()
 
     def _answer_parts(self, study: Analysis, site: Site, training: TrainingConfig, model: Arrays) -> I64:
         """The head is that of the largest part, and the checksum covers the finished parts too."""
-        parts = self._covered(study)
+        parts = self.covered(study)
         answers = []
         asked = {name: load(_PartQuery, self.arguments[name]) for name in sorted(self.arguments.keys() & parts.keys())}
         if HEAD + PREFIX.size + sum(it.length for it in asked.values()) != self.length:
             raise TaskError("the site's code of the study differs from the centre's", public=True)
         for i, (name, own) in enumerate(asked.items()):
             arrays = {key.partition(".")[2]: model[key] for key in model if key.startswith(f"{i:03}.")}
-            with _naming(name):
+            with naming(name):
                 query = dataclasses.replace(self, **dataclasses.asdict(own), arrays=_digest(arrays))
                 answers.append(query.answer(parts[name], site, training, arrays or None))
         digest, largest = hashlib.sha256(), (0, 0)
         for part in parts.values():
-            rows = _ROWS.read(self.fit, part, site)
+            rows = ROWS.read(self.fit, part, site)
             digest.update(rows.digest())
             largest = max(largest, (len(rows), rows.people or 0))
         checksum = int.from_bytes(digest.digest()[:CHECKSUM_BYTES], "little")
@@ -185,7 +185,7 @@ class AnalysisQuery(Query):
         if not self._is_joined:
             return parts
         answers: dict[str, list[list[int]]] = {}
-        for name, places in self._split(np.arange(self.length)).items():
+        for name, places in self.split(np.arange(self.length)).items():
             answers.setdefault(self.part_of(name), []).append(places.tolist())
         for name, levels in answers.items():
             span = [place for level in levels for place in level]
@@ -215,10 +215,10 @@ class AnalysisQuery(Query):
         if "" not in task._parts():
             return self._answer_parts(task, site, training, model or {})
         step = Step(self.step, self.arguments, model)
-        fields = _fields(task, step, self.number, bool(self.cells))
+        fields = fields_of_step(task, step, self.number, bool(self.cells))
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
-        rows = _ROWS.read(self.fit, task, site)
+        rows = ROWS.read(self.fit, task, site)
         with np.errstate(all="ignore"):  # the flag reports what is not finite
             values = dict(task.answer(step, rows))
             if controlled_cells.CELLS in fields:
@@ -262,7 +262,7 @@ class AnalysisQuery(Query):
         return Total(values=values, rows=rows, dropped=dropped, sites=sites, has_overflow=bool(overflows))
 
 
-def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
+def fields_of_step(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
     fields = dict(analysis.fields(step))
     if counts_people and number == 1:
         fields[controlled_cells.CELLS] = Integers(len(analysis._cells()))

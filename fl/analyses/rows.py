@@ -88,7 +88,7 @@ class Rows:
         return hashlib.sha256(np.sort(hashes_N).tobytes()).digest()
 
 
-_Nullable = Mapping[str, Sequence[Expression]]
+Nullable = Mapping[str, Sequence[Expression]]
 """The columns whose missing values drop a row only if they leave one of these terms undefined."""
 
 
@@ -135,7 +135,7 @@ class TableSource(Tabular):
     def _required(self, optional: Sequence[str]) -> list[str]:
         return [name for name in dict.fromkeys((self.target, *self.columns)) if name not in optional]
 
-    def _screen(self, table: tables.Table, optional: Sequence[str], nullable: _Nullable) -> _Screening:
+    def screen(self, table: tables.Table, optional: Sequence[str], nullable: Nullable) -> _Screening:
         values = {name: self.read_column(table, name) for name in self.columns}
         criteria = self._evaluate_criteria(table)
         is_included_N = np.all(np.equal(criteria, 1), axis=0)
@@ -150,7 +150,7 @@ class TableSource(Tabular):
             gaps[name] &= np.any([np.isnan(term.evaluate(values)) for term in nullable[name]], axis=0)
         return _Screening(values, criteria, gaps)
 
-    def _warn_of_empty_rows(self, table: tables.Table, optional: Sequence[str], nullable: _Nullable) -> None:
+    def _warn_of_empty_rows(self, table: tables.Table, optional: Sequence[str], nullable: Nullable) -> None:
         """Warn if a record without any value would be used. It looks like the padding that spreadsheets export."""
         blank = dict.fromkeys(self._named(), np.full(1, np.nan))
         if not nullable.keys() >= set(self._required(optional)):
@@ -163,16 +163,16 @@ class TableSource(Tabular):
             )
             data_warnings.warn(f"{table.path}: {warning}", public=warning)
 
-    def read_rows(self, site: Site, part: Part, optional: Sequence[str], *, _nullable: _Nullable | None = None) -> Rows:
+    def read_rows(self, site: Site, part: Part, optional: Sequence[str], *, _nullable: Nullable | None = None) -> Rows:
         """Return the rows of one part that meet the filter, and have a value in each column but the ``optional``.
 
         Raises:
             TaskError: If the table is unreadable, or such a column has a category that the run file does not list.
         """
         table, site_rows = self.read_table(site)
-        if _nullable and table._skipped_empty_rows and not site.id_column(self.group):
+        if _nullable and table.skipped_empty_rows and not site.id_column(self.group):
             self._warn_of_empty_rows(table, optional, _nullable)
-        screening = self._screen(table, optional, _nullable or {})
+        screening = self.screen(table, optional, _nullable or {})
         part_rows = split_rows(self, table, site_rows, site)[part]
         people_N = table.keys(person) if (person := site.people_column(self.group)) else None
         selected, unmet = row_filter.narrow(part_rows, (truths_N == 1 for truths_N in screening.criteria), people_N)
@@ -201,7 +201,7 @@ class TableSource(Tabular):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class _WithoutTarget(TableSource):
+class WithoutTarget(TableSource):
     """A table without a column that is the outcome."""
 
     _has_target: ClassVar[bool] = False
@@ -225,7 +225,7 @@ class _WithoutTarget(TableSource):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class _OnlyTarget(TableSource):
+class OnlyTarget(TableSource):
     """The table of a model without covariates."""
 
     _needs_columns: ClassVar[bool] = False

@@ -15,9 +15,9 @@ from typing import Any, ClassVar, NoReturn
 
 from fl.analyses import subgroup_effects
 from fl.analyses.base import Analysis
-from fl.analyses.errors import _naming
+from fl.analyses.errors import naming
 from fl.analyses.omissions import Omission
-from fl.analyses.rows import Rows, TableSource, _Nullable, _WithoutTarget
+from fl.analyses.rows import Nullable, Rows, TableSource, WithoutTarget
 from fl.analyses.steps import FitOptions, Step
 from fl.analyses.subgroup_effects import Subgroup
 from fl.arrays import I64
@@ -72,10 +72,10 @@ class Study(Analysis):
         _check_used(to_dict(self), self._parts().values())
         super().__post_init__()
         _latest.clear()
-        _latest[repr(self)] = {name: getattr(self, name) for name in ("_expanded", "_used", "_union")}
+        _latest[repr(self)] = {name: getattr(self, name) for name in ("expanded", "_used", "_union")}
 
     @functools.cached_property
-    def _expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]]:
+    def expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]]:
         """By name, each part's complete ``[task]`` table, its analysis, and its subgroup if it is one."""
         shared = {key: value for key, value in to_dict(self).items() if key != "analyses" and value}
         found: dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]] = {}
@@ -95,42 +95,42 @@ class Study(Analysis):
                     f"entry {number} of task.analyses has no valid id of its own",
                     hint='use up to 40 lower-case letters, digits and underscores, such as id = "model_1"',
                 )
-            with _naming(name):
+            with naming(name):
                 parts = [add(name, own)]
                 if treatment is not None or subgroups is not None:
                     types = _inherit(shared, own, [it for it in as_values(subgroups) if isinstance(it, str)])
                     for it in subgroup_effects.expand(name, parts[0], treatment, subgroups, types):
-                        with _naming(f"subgroup {it.by}"):
+                        with naming(f"subgroup {it.by}"):
                             parts.append(add(it.name, it.restrict(own), it))
                 _check_used(own, parts)
         return found
 
     def _parts(self) -> Mapping[str, Analysis]:
-        return {name: part for name, (_, part, _) in self._expanded.items()}
+        return {name: part for name, (_, part, _) in self.expanded.items()}
 
     def _is_subgroup(self, name: str) -> bool:
-        return self._expanded[name][2] is not None
+        return self.expanded[name][2] is not None
 
-    def _subgroups(self) -> dict[str, Subgroup]:
-        return {name: subgroup for name, (_, _, subgroup) in self._expanded.items() if subgroup}
+    def subgroups(self) -> dict[str, Subgroup]:
+        return {name: subgroup for name, (_, _, subgroup) in self.expanded.items() if subgroup}
 
-    def _subgroup_columns(self) -> set[str]:
-        return {column for subgroup in self._subgroups().values() for column in subgroup.columns}
+    def subgroup_columns(self) -> set[str]:
+        return {column for subgroup in self.subgroups().values() for column in subgroup.columns}
 
-    def _variables_of(self, columns: Collection[str]) -> list[str]:
+    def variables_of(self, columns: Collection[str]) -> list[str]:
         """Return the entries of ``subgroups`` that use any of these columns."""
-        return list(dict.fromkeys(it.by for it in self._subgroups().values() if it.columns.intersection(columns)))
+        return list(dict.fromkeys(it.by for it in self.subgroups().values() if it.columns.intersection(columns)))
 
-    def _analyses_using(self, variable: str) -> list[str]:
+    def analyses_using(self, variable: str) -> list[str]:
         """Return the models and curves that read a subgroup variable's columns, and that no omission changes."""
-        columns = {column for it in self._subgroups().values() if it.by == variable for column in it.columns}
+        columns = {column for it in self.subgroups().values() if it.by == variable for column in it.columns}
         return [
             name
-            for name, (_, part, subgroup) in self._expanded.items()
+            for name, (_, part, subgroup) in self.expanded.items()
             if not subgroup and part.kind != "table_one" and columns.intersection(part.used_columns())
         ]
 
-    def _reduced_tables(self, omission: Omission) -> dict[str, dict[str, Any]]:
+    def reduced_tables(self, omission: Omission) -> dict[str, dict[str, Any]]:
         """Return each Table 1 that an omission changes. It may have no column left."""
         if not omission.includes_table_one:
             return {}
@@ -140,47 +140,47 @@ class Study(Analysis):
             if table["name"] == "table_one" and {*table["columns"], table.get("by")}.intersection(omission.columns)
         }
 
-    def _parts_without(self, omission: Omission) -> Mapping[str, Analysis]:
+    def parts_without(self, omission: Omission) -> Mapping[str, Analysis]:
         """Return the parts that remain. Each has the rows that the owner has reviewed."""
         parts = dict(self._parts())
         if not omission.columns:
             return parts
-        if not self._subgroup_columns().issuperset(omission.columns):
+        if not self.subgroup_columns().issuperset(omission.columns):
             raise TaskError("the query leaves out a column that defines no subgroup of the study", public=True)
-        for name, subgroup in self._subgroups().items():
+        for name, subgroup in self.subgroups().items():
             if subgroup.columns.intersection(omission.columns):
                 del parts[name]
-        for name, table in self._reduced_tables(omission).items():
+        for name, table in self.reduced_tables(omission).items():
             if table["columns"]:
                 parts[name] = _create(table)
             else:
                 del parts[name]
         return parts
 
-    def _nullable(self) -> _Nullable:
+    def _nullable(self) -> Nullable:
         """Only the columns count, because each part reads its own rows."""
         return {name: () for part in self._parts().values() for name in part._nullable()}
 
-    def _nullable_at(self, site: Site) -> _Nullable:
+    def _nullable_at(self, site: Site) -> Nullable:
         return {}
 
     def _tables(self) -> dict[str, Mapping[str, Any]]:
         """Return the ``[task]`` table with which each part would run alone."""
-        return {name: table for name, (table, _, _) in self._expanded.items()}
+        return {name: table for name, (table, _, _) in self.expanded.items()}
 
-    def _combine(
+    def combine(
         self, results: Mapping[str, dict[str, Any]], site_notes: Mapping[str, Sequence[str]], omission: Omission
     ) -> list[dict[str, Any]]:
         """Return the results of ``task.analyses``, each with its subgroups' table and their notes on sites."""
         combined = []
-        reduced = self._reduced_tables(omission)
-        for name, (table, part, subgroup) in self._expanded.items():
+        reduced = self.reduced_tables(omission)
+        for name, (table, part, subgroup) in self.expanded.items():
             if subgroup or name not in results:
                 continue
             result = results[name]
-            own = [(it, results.get(it.name)) for it in self._subgroups().values() if it.parent == name]
+            own = [(it, results.get(it.name)) for it in self.subgroups().values() if it.parent == name]
             if own:
-                result = subgroup_effects.combine(result, own, self._variables_of(omission.columns))
+                result = subgroup_effects.combine(result, own, self.variables_of(omission.columns))
             notes = [f"Subgroup {it.by}, {it.level}: {note}" for it, _ in own for note in site_notes.get(it.name, ())]
             if name in reduced:
                 columns = ", ".join(column for column in omission.columns if column in part.used_columns())
@@ -219,7 +219,7 @@ class Study(Analysis):
                 raise ConfigError(f"the analyses recode {name} of task.filter differently", hint="recode it in [task]")
         options |= {key: getattr(self, key) for key in (*_ONLY_SHARED, "filter")}
         options |= {"columns": tuple(columns), "yes_no": tuple(options["yes_no"])}
-        return _WithoutTarget(**options, target=next(iter(columns), ""), hidden=(), missing="mean")
+        return WithoutTarget(**options, target=next(iter(columns), ""), hidden=(), missing="mean")
 
     def check_access(self, site: Site) -> None:
         for part in self._parts().values():

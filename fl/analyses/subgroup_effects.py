@@ -80,7 +80,7 @@ def expand(
     if not isinstance(model, FormulaAnalysis) or getattr(model, "ridge", None):
         raise ConfigError("subgroups needs a regression with standard errors", hint="use glm or cox, without ridge")
     terms = _terms(model, treatment)
-    outcome_columns = frozenset(model._read_for(getattr(model, "target", None), model._event_column()))
+    outcome_columns = frozenset(model.read_for(getattr(model, "target", None), model._event_column()))
     family = getattr(model, "family", model.kind)
     for by in entries:
         if by in categories:

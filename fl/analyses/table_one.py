@@ -20,7 +20,7 @@ from fl.analyses.base import Analysis, Scope
 from fl.analyses.codec import Field, Integers, Moments
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import invalid_argument, read_vector
-from fl.analyses.rows import Rows, TableSource, _WithoutTarget
+from fl.analyses.rows import Rows, TableSource, WithoutTarget
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64, I64
 from fl.data import people_counts, tables
@@ -68,7 +68,7 @@ class TableOne(Analysis):
         """See ``Analysis``."""
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
         options["columns"] = (*self.columns, *(name for name in self._required() if name not in self.columns))
-        return _WithoutTarget(**options, target=self.by or self.columns[0], hidden=(), missing="mean")
+        return WithoutTarget(**options, target=self.by or self.columns[0], hidden=(), missing="mean")
 
     def optional_columns(self) -> Sequence[str]:
         """See ``Analysis``."""

@@ -224,7 +224,7 @@ def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[R
 
     config = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or []))
     name = config.task["name"]
-    outline = of_source(name, plugins._task_files(name, file.resolve().parent, config.code))
+    outline = of_source(name, plugins.task_files(name, file.resolve().parent, config.code))
     config = ineffective_keys.with_resolved_overlap(config, outline)
     if sites >= MIN_SITES:
         config = with_default_masking(config)

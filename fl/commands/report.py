@@ -57,7 +57,7 @@ def report(
     The report is a self-contained HTML page, or JSON, CSV and PNG files, made from the run's journal. An analysis,
     or a run with intervals, also has SVG and PDF figures, and its methods paragraph as txt.
     """
-    from fl.report.export import _PAPER_FORMATS, _make_directory, _relabelled, write_files
+    from fl.report.export import PAPER_FORMATS, make_directory, relabelled, write_files
     from fl.report.facts.gather import gather
 
     chosen = _chosen(formats, out)
@@ -76,11 +76,11 @@ def report(
             raise ConfigError(
                 f"--labels-file is set, but {facts.run.name} is not a completed analysis", hint="leave it out"
             )
-        facts = dataclasses.replace(facts, result=_relabelled({"task": facts.config["task"], **facts.result}, labels))
+        facts = dataclasses.replace(facts, result=relabelled({"task": facts.config["task"], **facts.result}, labels))
     if Choice.ALL in (formats or ()) and not (facts.kind.has_estimates or facts.summary.evidence):
-        chosen = [name for name in chosen if name not in _PAPER_FORMATS]
+        chosen = [name for name in chosen if name not in PAPER_FORMATS]
     if is_new:
-        _make_directory(where)
+        make_directory(where)
     written = write_files(facts, chosen, where, file=file)
     if as_json:
         run = facts.run

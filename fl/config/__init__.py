@@ -67,7 +67,7 @@ def load(cls: type[T], values: Mapping[str, Any], *, table: str = "") -> T:
     """
     if table:
         return _load(cls, values, table)
-    keys = _keys_of(typing.cast(type, cls))
+    keys = keys_of(typing.cast(type, cls))
     with key_matching.suggesting(lambda: keys, values):
         return _load(cls, key_matching.respelled(values, keys), table)
 
@@ -129,7 +129,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> ConfigError:
 
 
 @functools.cache
-def _keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> key_matching.Keys:
+def keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> key_matching.Keys:
     """Return the documented keys of a config class and of its sub-tables."""
     keys: dict[str, Any] = {}
     for field in (field for field in dataclasses.fields(cls) if field.init):
@@ -139,7 +139,7 @@ def _keys_of(cls: Any, table: str = "", parents: tuple[type, ...] = ()) -> key_m
         tables: list[Any] = [member for member in members if dataclasses.is_dataclass(member) and member not in parents]
         keys[key] = tables + [member for member in members if isinstance(member, str) and str not in members]
         for member in tables:
-            keys |= _keys_of(member, key, (*parents, cls))
+            keys |= keys_of(member, key, (*parents, cls))
     return keys
 
 

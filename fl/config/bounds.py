@@ -40,7 +40,7 @@ class Range:
         check_range(key, value, **self.limits)
 
 
-class _ShareOrCountRange(Range):
+class ShareOrCountRange(Range):
     def __str__(self) -> str:
         return "a fraction above 0 and at most 1.0, or a count of at least 1"
 
@@ -56,7 +56,7 @@ PositiveShare = Annotated[float, Range(above=0, at_most=1)]
 PositiveInt = Annotated[int, Range(at_least=1)]
 NonNegativeInt = Annotated[int, Range(at_least=0)]
 Port = Annotated[int, Range(at_least=1, at_most=65535)]
-ShareOrCount = Annotated[int | float, _ShareOrCountRange(above=0)]
+ShareOrCount = Annotated[int | float, ShareOrCountRange(above=0)]
 
 
 def check_bounds(config: object, prefix: str = "", *, separator: str = "_") -> None:

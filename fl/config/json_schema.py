@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Any, Literal, Union, get_args, get_origin
 
 from fl.config import DOCUMENTED_KEYS, field_docs, type_hints
-from fl.config.bounds import _ShareOrCountRange, field_ranges
+from fl.config.bounds import ShareOrCountRange, field_ranges
 from fl.config.fields import is_required
-from fl.config.spelling import _STEMS, british
+from fl.config.spelling import STEMS, british
 
 Schema = dict[str, Any]
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
 PLAIN: Mapping[Any, str] = {int: "integer", float: "number", str: "string", bool: "boolean", Path: "string"}
 _KEYWORDS = {"at_least": "minimum", "above": "exclusiveMinimum", "at_most": "maximum", "below": "exclusiveMaximum"}
-_AMERICAN = {own: american for american, own in _STEMS.items()}
+_AMERICAN = {own: american for american, own in STEMS.items()}
 _BRITISH = re.compile("|".join(sorted(_AMERICAN, key=len, reverse=True)) + r"|(?<=i)s(?=[ae]|ing)")
 
 
@@ -33,7 +33,7 @@ def table_schema(cls: type, overrides: Mapping[str, Schema | None] | None = None
         value = dict(hint) if name in overrides else _value(hint, nested)
         if allowed := field_ranges(cls).get(name):
             value |= {_KEYWORDS[relation]: limit for relation, limit in allowed.limits.items()}
-        if isinstance(allowed, _ShareOrCountRange):
+        if isinstance(allowed, ShareOrCountRange):
             value["anyOf"] = [{"type": "integer"}, {"type": "number", "maximum": 1}]
         properties[key] = {**value, "description": " ".join(docs[name].replace("``", "`").split())}
         if american := _american_pattern(key):

@@ -2,7 +2,7 @@
 
 import re
 
-_STEMS = {
+STEMS = {
     "analyz": "analys",
     "analyzes": "analyzes",  # the noun is "analyses" in both spellings
     "behavior": "behaviour",
@@ -15,7 +15,7 @@ _STEMS = {
     "license": "licence",
     "neighbor": "neighbour",
 }
-_AMERICAN = re.compile("|".join(sorted(_STEMS, key=len, reverse=True)) + r"|(?<=[a-z][dlmnrt]i)z(?=[ae]|ing)")
+_AMERICAN = re.compile("|".join(sorted(STEMS, key=len, reverse=True)) + r"|(?<=[a-z][dlmnrt]i)z(?=[ae]|ing)")
 
 
 def british(name: str) -> str:
@@ -25,4 +25,4 @@ def british(name: str) -> str:
         >>> british("personalization"), british("--without-center"), british("batch_size")
         ('personalisation', '--without-centre', 'batch_size')
     """
-    return _AMERICAN.sub(lambda found: _STEMS.get(found[0], "s"), name)
+    return _AMERICAN.sub(lambda found: STEMS.get(found[0], "s"), name)

@@ -10,7 +10,7 @@ from typing import Any
 
 from fl.arrays import I64
 from fl.data.tables import Table
-from fl.data.texts import _read_cells, normalise_text
+from fl.data.texts import normalise_text, read_cells
 from fl.errors import TaskError
 
 ROLES = ("system", "user", "assistant", "developer", "tool")
@@ -71,16 +71,16 @@ def read_examples(
         TaskError: If a conversation is invalid. A lenient table returns an empty text instead.
     """
     examples: list[Conversation | str] = []
-    prompts = _read_cells(table, prompt, rows) if prompt else [None] * len(rows)
-    for row, value, start in zip(rows, _read_cells(table, column, rows), prompts, strict=True):
+    prompts = read_cells(table, prompt, rows) if prompt else [None] * len(rows)
+    for row, value, start in zip(rows, read_cells(table, column, rows), prompts, strict=True):
         at_fault = column
         try:
             if not prompt:
                 examples.append(_example(value, is_chat=is_chat))
                 continue
             # In other combinations, the model may be meant to read or write the JSON.
-            has_messages = is_chat and _looks_like_messages(start)
-            is_json = has_messages and _looks_like_messages(value)
+            has_messages = is_chat and looks_like_messages(start)
+            is_json = has_messages and looks_like_messages(value)
             is_json_prompt = is_json or (has_messages and _awaits_answer(start))
             if not (is_json_prompt or _is_nested(start) or _is_nested(value)):
                 examples.append(_text(value))
@@ -110,7 +110,7 @@ def as_plain_text(example: Conversation | str) -> str:
     return " ".join([*(message.content for message in example), *(json.dumps(call, sort_keys=True) for call in calls)])
 
 
-def _looks_like_messages(value: Any) -> bool:
+def looks_like_messages(value: Any) -> bool:
     return isinstance(value, str) and _MESSAGES_AS_TEXT.match(value) is not None
 
 
@@ -122,7 +122,7 @@ def _awaits_answer(prompt: Any) -> bool:
         return False
 
 
-def _tools(value: Any) -> list[Any]:
+def tools(value: Any) -> list[Any]:
     """Return the function schemas in a cell of ``task.tools_column``."""
     problem = "a conversation whose task.tools_column is not a JSON list of objects"
     tools = _json(value, problem) if value else []

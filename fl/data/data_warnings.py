@@ -18,7 +18,7 @@ from fl.errors import FaultError
 
 log = logging.getLogger(__name__)
 
-_NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { clipped_loss = 5.0 }"
+NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { clipped_loss = 5.0 }"
 """Tells the centre that a private sum has zeros for the accuracy. It depends on the task, and not on any record."""
 
 RESTARTS_KEEP = (
@@ -39,7 +39,9 @@ class DataWarning:
     """For the centre; names only columns and settings of the run file."""
 
 
-_collectors: contextvars.ContextVar[tuple[list[DataWarning], ...]] = contextvars.ContextVar("collectors", default=())
+active_collectors: contextvars.ContextVar[tuple[list[DataWarning], ...]] = contextvars.ContextVar(
+    "collectors", default=()
+)
 _hides_records: contextvars.ContextVar[bool] = contextvars.ContextVar("hides records", default=False)
 
 
@@ -50,7 +52,7 @@ def warn(message: str, *, public: str) -> None:
         message: The finding and the setting that fixes it. It stays at the site.
         public: The same without any value, count, row number or file name. It is sent to the centre.
     """
-    warning, collectors = DataWarning(message, public), _collectors.get()
+    warning, collectors = DataWarning(message, public), active_collectors.get()
     for found in collectors:
         if warning not in found:
             found.append(warning)
@@ -94,11 +96,11 @@ def hiding_records(*, is_hidden: bool) -> Iterator[None]:
 def collect() -> Iterator[list[DataWarning]]:
     """Collect the warnings of the enclosed code, each once, instead of logging them."""
     found: list[DataWarning] = []
-    token = _collectors.set((*_collectors.get(), found))
+    token = active_collectors.set((*active_collectors.get(), found))
     try:
         yield found
     finally:
-        _collectors.reset(token)
+        active_collectors.reset(token)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -25,7 +25,7 @@ def read_texts(table: Table, column: str, rows: I64) -> list[str]:
     Raises:
         TaskError: If a cell holds a list, an object or bytes, unless the table is lenient.
     """
-    values = _read_cells(table, column, rows)
+    values = read_cells(table, column, rows)
     for at, value in enumerate(values):
         # JSON can escape half of a surrogate pair, which tokenizers reject.
         if isinstance(value, list | dict | bytes) or (isinstance(value, str) and _SURROGATE.search(value)):
@@ -36,7 +36,7 @@ def read_texts(table: Table, column: str, rows: I64) -> list[str]:
     return [normalise_text(value) for value in values]
 
 
-def _read_cells(table: Table, column: str, rows: I64) -> list[Any]:
+def read_cells(table: Table, column: str, rows: I64) -> list[Any]:
     """Return the given rows of a column as Python values."""
     if isinstance(table, ConcatenatedTable):  # its files may store a column in types that Arrow cannot combine
         all_cells = [*table.first.texts(column).to_pylist(), *table.second.texts(column).to_pylist()]

@@ -36,7 +36,7 @@ from fl.system.standalone import fedfleet_refusals
 
 log = logging.getLogger(__name__)
 
-_simulated: ContextVar[Callable[[BaseException], str] | None] = ContextVar("simulated", default=None)
+simulated: ContextVar[Callable[[BaseException], str] | None] = ContextVar("simulated", default=None)
 """Replaces ``redact_error`` while a simulated site computes. Only the simulator sets it; no request or setting can."""
 
 _app_directory: ContextVar[Path | None] = ContextVar("app directory", default=None)
@@ -51,7 +51,7 @@ _ROW_NUMBERS = re.compile(
 
 def redact_error(err: BaseException) -> str:
     """Log the full error at the site, and return one line that is safe to send to the centre."""
-    if describe := _simulated.get():
+    if describe := simulated.get():
         return describe(err)
     code = code_of(err)
     if isinstance(err, FLError):

@@ -104,7 +104,7 @@ def _answer(message: Message, context: Context) -> Reply:
         site,
         split=split,
         _run_secret=run_secret(context, job.task, split),
-        num_rounds=records._read_num_rounds(message.content),
+        num_rounds=records.read_num_rounds(message.content),
     )
     try:
         with timed("loading"):

@@ -162,24 +162,24 @@ def read_split(content: RecordDict) -> str:
     return str(content.config_records["request"].get(SPLIT, "hash"))
 
 
-def _read_min_cell(content: RecordDict) -> int | None:
+def read_min_cell(content: RecordDict) -> int | None:
     """The run's ``analysis.min_cell``; ``None`` for other kinds of run."""
     min_cell = content.config_records["request"].get(_MIN_CELL)
     return min_cell if isinstance(min_cell, int) else None
 
 
-def _read_keep_loaded(content: RecordDict) -> bool | None:
+def read_keep_loaded(content: RecordDict) -> bool | None:
     """Return the run file's ``run.keep_loaded``."""
     keep_loaded = content.config_records["request"].get(_KEEP_LOADED)
     return keep_loaded if isinstance(keep_loaded, bool) else None
 
 
-def _read_sent_base(content: RecordDict) -> str:
+def read_sent_base(content: RecordDict) -> str:
     """Return the description of the base model that the run sends; empty if there is none."""
     return str(content.config_records["request"].get(_SENT_BASE, ""))
 
 
-def _read_num_rounds(content: RecordDict) -> int:
+def read_num_rounds(content: RecordDict) -> int:
     """The run's number of rounds; 0 for a kind of run without rounds."""
     num_rounds = content.config_records["request"].get(_NUM_ROUNDS)
     return num_rounds if isinstance(num_rounds, int) else 0

@@ -88,12 +88,12 @@ def main(grid: Grid, context: Context) -> None:
             rounding=partial(rounding_for, config, journal),
             state_of=partial(state_ref_for, config, journal.state) if config._stores_at_sites else None,
             digest_of=partial(_digest, journal),
-            blake3_of=lambda digest: journal._blake3_of.get(digest, ""),
+            blake3_of=lambda digest: journal.blake3_of.get(digest, ""),
             deadline_of=partial(deadline_for, config, journal),
             min_cell=config.analysis.min_cell if config.analysis else None,
             num_rounds=config.run.rounds if config.kind.has_rounds else 0,
             keep_loaded=config.run.keep_loaded,
-            await_space=partial(capacity._await_space, directory, config.round.wait_s),
+            await_space=partial(capacity.await_space, directory, config.round.wait_s),
             base=base,
             awaits_room=bool(config.kind.step) and Timeouts.of(config.round).outage_s is not None,
         )
@@ -116,7 +116,7 @@ def main(grid: Grid, context: Context) -> None:
 
 def _task_files(config: RunConfig, directory: Path) -> Mapping[str, bytes]:
     name = config.task["name"]
-    return uploads.load(directory) or plugins._task_files(name, directory / plugins.MODULES_DIRECTORY)
+    return uploads.load(directory) or plugins.task_files(name, directory / plugins.MODULES_DIRECTORY)
 
 
 def _warn_about_settings(config: RunConfig, outline: Outline, journal: Journal) -> None:

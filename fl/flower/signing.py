@@ -35,7 +35,7 @@ MAX_FILES, MAX_UNPACKED_BYTES = 2000, 64 << 20
 MAX_SIGNATURES = 16
 
 _RUN_FILE_APP = "fl.flower.client_app:app"
-_TASK_PYPROJECT = """\
+TASK_PYPROJECT = """\
 [build-system]
 requires = ["setuptools"]
 build-backend = "setuptools.build_meta"
@@ -60,7 +60,7 @@ secagg = ""
 """
 
 
-def _task_bundle(files: Mapping[str, bytes]) -> bytes:
+def task_bundle(files: Mapping[str, bytes]) -> bytes:
     """Build the bundle of a run file from its task's files. Without ``[code]``, Flower leaves some out, such as tests.
 
     Raises:
@@ -70,10 +70,10 @@ def _task_bundle(files: Mapping[str, bytes]) -> bytes:
 
     described = project_manifest.of_files(files)
     if described is None:
-        return bundles.pack({**files, PYPROJECT: _TASK_PYPROJECT.encode()})
-    project = parse_toml(_TASK_PYPROJECT, PYPROJECT)
+        return bundles.pack({**files, PYPROJECT: TASK_PYPROJECT.encode()})
+    project = parse_toml(TASK_PYPROJECT, PYPROJECT)
     project["project"]["dependencies"] = list(described.requirements)
-    return bundles._pack_every_file({**files, PYPROJECT: tomli_w.dumps(project).encode()})
+    return bundles.pack_every_file({**files, PYPROJECT: tomli_w.dumps(project).encode()})
 
 
 def read_bundle(bundle: bytes) -> dict[str, bytes]:
@@ -164,7 +164,7 @@ def sign_task(
         ConfigError: If the module is not in the directory, or cannot be bundled.
     """
     try:
-        bundle = _task_bundle(plugins.module_files(task, directory, code=code))
+        bundle = task_bundle(plugins.module_files(task, directory, code=code))
     except ValueError as err:
         raise ConfigError(f"the task {task} cannot be bundled: {err}") from err
     return _sign(read_bundle(bundle), directory / (package_of(task) + plugins.SIGNATURE_SUFFIX), publisher)

@@ -17,7 +17,7 @@ BUNDLE = "app.fab"
 """File name of the app bundle in the journal's directory."""
 FILES = "files"
 """Subdirectory in which the ServerApp runs and writes its output."""
-_EARLIER_FILES, _KEPT_FILES = "files.earlier", "files.kept"
+EARLIER_FILES, KEPT_FILES = "files.earlier", "files.kept"
 """Its name until a restarted app has caught up in a new directory, and the home of files that were not rewritten."""
 REPLAY = "replay"
 """Subdirectory with the secret seed and the recorded Grid calls. No API, report, export or backup includes it."""
@@ -72,6 +72,6 @@ def discard_replay(directory: Path) -> None:
     shutil.rmtree(directory / REPLAY, ignore_errors=True)
 
 
-def _output_directory(directory: Path) -> Path:
+def output_directory(directory: Path) -> Path:
     """Return the directory with a run's most advanced files, which an unfinished replay has set aside."""
-    return directory / (_EARLIER_FILES if (directory / _EARLIER_FILES).is_dir() else FILES)
+    return directory / (EARLIER_FILES if (directory / EARLIER_FILES).is_dir() else FILES)

@@ -155,7 +155,7 @@ def commit(
         )
         for block in blocks:
             for name, part in {MODEL: block.model, **block.state}.items():
-                if not spool._is_finite(part):
+                if not spool.is_finite(part):
                     last_model = model.path.relative_to(journal.directory)
                     raise RunError(
                         f"round {number} was not committed: {_not_finite(name)}; {finite.describe_largest(updates)}",
@@ -181,7 +181,7 @@ def commit(
     if metrics is None:
         metrics = mean_of_sites((update.num_examples, update.metrics) for update in received)
     model_digest = digests.pop(MODEL)
-    journal._blake3_of = {model_digest: blake3.hexdigest()} if blake3 else {}
+    journal.blake3_of = {model_digest: blake3.hexdigest()} if blake3 else {}
     journal.append(
         events.RoundCommitted(
             round=number,
@@ -200,7 +200,7 @@ def _not_finite(name: str) -> str:
     return f"{subject} has non-finite values"
 
 
-def _check_finite(journal: Journal) -> None:
+def check_finite(journal: Journal) -> None:
     """Raise a ``RunError`` if the newest checkpoint is not finite, before any site trains from it."""
     number = journal.state.committed_rounds
     committed = journal.state.round(number).committed if number else None

@@ -59,7 +59,7 @@ from fl.system.files.hash_chain import decode_line, encode_line
 from fl.system.handles import Closing, open_descriptor, write_all
 
 EVENTS = "events.jsonl"
-_SUBMITTING = "submitting"
+SUBMITTING = "submitting"
 """The mark that a centre writes before it creates a journal; see ``server.submitting``."""
 APP_TABLE = APP.table
 """The table of ``config.json`` that only a Flower app's journal has."""
@@ -143,7 +143,7 @@ class Journal(Closing):
         """Called with a committed round's updates before they are deleted. It may move them away."""
         self.held: dict[str, npt.NDArray[np.float32]] = {}
         self.model: ArrayFile | None = None
-        self._blake3_of: dict[str, str] = {}
+        self.blake3_of: dict[str, str] = {}
         """The BLAKE3 of the model that this process has committed last, by its SHA-256."""
         self._events_path = directory / EVENTS
         self._deferred: list[tuple[Record, bytes]] = []
@@ -196,7 +196,7 @@ class Journal(Closing):
             JournalError: If the directory is not empty.
             StorageError: If a write fails.
         """
-        if directory.exists() and any(path.name != _SUBMITTING for path in directory.iterdir()):
+        if directory.exists() and any(path.name != SUBMITTING for path in directory.iterdir()):
             raise JournalError(
                 f"{directory} is not empty", hint="a new run needs a directory of its own", code="not_empty"
             )
@@ -215,7 +215,7 @@ class Journal(Closing):
         write_atomic(directory / "config.json", text)
         write_atomic(directory / "environment.json", json.dumps(environment(), indent=2) + "\n")
         # Written last, because the journal exists only once its first line does.
-        write_atomic(directory / EVENTS, _encode(Record(0, now, 0.0, created), "")[0])
+        write_atomic(directory / EVENTS, encode(Record(0, now, 0.0, created), "")[0])
         return cls(directory, clock=clock, durable=durable, held_limit_bytes=held_limit_bytes)
 
     def append(self, event: Event) -> None:
@@ -226,7 +226,7 @@ class Journal(Closing):
         """
         self.flush()
         record = self._next_record(event)
-        line, check = _encode(record, self._check)
+        line, check = encode(record, self._check)
         self._write(line)
         self._seq, self._check = self._seq + 1, check
         self.state.apply(record)
@@ -242,7 +242,7 @@ class Journal(Closing):
             self.append(event)
             return
         record = self._next_record(event)
-        line, self._check = _encode(record, self._check)
+        line, self._check = encode(record, self._check)
         self._seq += 1
         self._deferred.append((record, line))
         self.state.apply(record)
@@ -430,7 +430,7 @@ def _not_a_journal(directory: Path, cause: str) -> JournalError:
     return JournalError(message, hint="fl run list shows the existing journals", code="not_a_journal")
 
 
-def _encode(record: Record, previous: str) -> tuple[bytes, str]:
+def encode(record: Record, previous: str) -> tuple[bytes, str]:
     event = record.event
     cls: type = type(event)
     kind, names, optional, texts = _line_format(cls)

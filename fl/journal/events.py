@@ -98,7 +98,7 @@ class RunSuspended(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _RunWaiting(Event):
+class RunWaiting(Event):
     """A running Flower app waits for more ``sites``, or is in a ``replay``; without a ``cause``, it has continued."""
 
     cause: str = ""
@@ -487,7 +487,7 @@ class Personalised(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _StoppedEarly(Event):
+class StoppedEarly(Event):
     """This round is the last, because a metric ``at`` the sites or the centre has not improved for some evaluations."""
 
     round: int
@@ -497,7 +497,7 @@ class _StoppedEarly(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _BaselineTrained(Event):
+class BaselineTrained(Event):
     """The sites have trained their local baselines up to this one of their ``rounds``."""
 
     round: int
@@ -521,7 +521,7 @@ class ContinuedWithout(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _EvidenceComputed(Event):
+class EvidenceComputed(Event):
     """The last model's confidence intervals and curves, and its comparison with the sites' local baselines."""
 
     evidence: Evidence
@@ -582,7 +582,7 @@ KINDS: dict[str, type[Event]] = {
     "run_created": RunCreated,
     "run_started": RunStarted,
     "run_suspended": RunSuspended,
-    "run_waiting": _RunWaiting,
+    "run_waiting": RunWaiting,
     "run_restored": RunRestored,
     "state_reset_allowed": StateResetAllowed,
     "tail_dropped": TailDropped,
@@ -612,11 +612,11 @@ KINDS: dict[str, type[Event]] = {
     "auroc_corrected": AurocCorrected,
     "site_personalised": SitePersonalised,
     "personalised": Personalised,
-    "stopped_early": _StoppedEarly,
-    "baseline_trained": _BaselineTrained,
+    "stopped_early": StoppedEarly,
+    "baseline_trained": BaselineTrained,
     "baseline_answered": BaselineAnswered,
     "continued_without": ContinuedWithout,
-    "evidence_computed": _EvidenceComputed,
+    "evidence_computed": EvidenceComputed,
     "model_completed": ModelCompleted,
     "rounds_planned": RoundsPlanned,
     "rounds_discarded": RoundsDiscarded,

@@ -66,7 +66,7 @@ def stage_rounds(directory: Path, staged: Path, records: Sequence[Record], round
     lines = []
     check = ""
     for record in (Record(first.seq, first.time, first.clock_s, created), *records[1:]):
-        line, check = event_log._encode(record, check)
+        line, check = event_log.encode(record, check)
         lines.append(line)
     write_atomic(staged / "config.json", text)
     write_atomic(staged / event_log.EVENTS, b"".join(lines))

@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from fl.errors import BusyError
 from fl.journal import events, live, spool
-from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
+from fl.journal.app_run import EARLIER_FILES, FILES, KEPT_FILES, REPLAY
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
@@ -29,7 +29,7 @@ from fl.projects import plugins, uploads
 
 log = logging.getLogger(__name__)
 
-_APP_FILES = (_EARLIER_FILES, _KEPT_FILES, FILES)
+_APP_FILES = (EARLIER_FILES, KEPT_FILES, FILES)
 CHECKPOINT_EVENTS = (
     events.ModelInitialised,
     events.SumRecorded,
@@ -113,7 +113,7 @@ def plain_files(directory: Path, paths: Iterable[Path]) -> Iterator[SnapshotFile
                 yield relative, copy, os.fstat(copy.fileno()).st_size
 
 
-def _code_files(journal: Path) -> list[Path]:
+def code_files(journal: Path) -> list[Path]:
     paths = (journal / uploads.FILE, *(journal / plugins.MODULES_DIRECTORY).rglob("*"))
     return [path for path in paths if path.is_file() and not path.is_symlink() and "__pycache__" not in path.parts]
 

@@ -112,7 +112,7 @@ def store_update(journal: Journal, number: int, site: str, arrays: Arrays, layou
     if found != layout and (difference := layout.difference(found)):
         raise UnusableError("wrong_shape", difference)
     vector_P = vector_of(arrays)
-    if not _is_finite(vector_P):
+    if not is_finite(vector_P):
         list(_finite_blocks(arrays))  # raises with the name of the offending array
     journal.held[site] = vector_P
     return ""
@@ -232,12 +232,12 @@ def site_of(path: Path) -> str:
 
 def _finite_blocks(arrays: Arrays) -> Iterator[F32]:
     for name, vector in named_blocks(arrays):
-        if not _is_finite(vector):
+        if not is_finite(vector):
             raise UnusableError("not_finite", f"{name} contains NaN or infinity")
         yield vector
 
 
-def _is_finite(vector: F32) -> bool:
+def is_finite(vector: F32) -> bool:
     """Whether all values are finite. Testing the sum is faster; elements are tested only if it is not finite."""
     if len(vector) <= SMALL_VECTOR:
         return bool(np.isfinite(vector).all())

@@ -26,7 +26,7 @@ PROGRESS_EVENTS = (
     events.RoundCommitted,
     events.Evaluated,
     events.SitePersonalised,
-    events._BaselineTrained,
+    events.BaselineTrained,
     events.BaselineAnswered,
     events.RunEnded,
 )
@@ -208,7 +208,7 @@ class RunState:
     training: Participation = dataclasses.field(default_factory=Participation)
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
-    stopped: events._StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
+    stopped: events.StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
     declined_caps: int = dataclasses.field(default=0, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
     baseline_answers: dict[str, set[str]] = dataclasses.field(default_factory=dict, kw_only=True)
@@ -289,15 +289,15 @@ class RunState:
                 self.personalised_sites.add(event.site)
             case events.Personalised() as event:
                 self.personalised = event
-            case events._StoppedEarly() as event:
+            case events.StoppedEarly() as event:
                 self.stopped = event
-            case events._BaselineTrained() as event:
+            case events.BaselineTrained() as event:
                 self.baseline_rounds = event.round
             case events.BaselineAnswered() as event:
                 self.baseline_answers.setdefault(event.step, set()).update(event.sites)
             case events.ContinuedWithout() as event:
                 self.continued_without.update(event.sites)
-            case events._EvidenceComputed() as event:
+            case events.EvidenceComputed() as event:
                 self.evidence = event.evidence
             case events.ClassesCounted() as event:
                 self.classes = event

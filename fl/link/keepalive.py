@@ -68,7 +68,7 @@ def connected_peers() -> set[tuple[str, int]]:
     return {peer for peer, _ in _connections()}
 
 
-def _silence_s(peers: Collection[tuple[str, int]]) -> float:
+def silence_s(peers: Collection[tuple[str, int]]) -> float:
     """Return the seconds since data last arrived from any of these addresses; infinite if none is connected."""
     shortest_s = math.inf
     for peer, connection in _connections():
@@ -78,7 +78,7 @@ def _silence_s(peers: Collection[tuple[str, int]]) -> float:
     return shortest_s
 
 
-def _close_connections(peers: Collection[tuple[str, int]]) -> None:
+def close_connections(peers: Collection[tuple[str, int]]) -> None:
     """Close the connections with these addresses."""
     for peer, connection in _connections():
         if peer in peers:

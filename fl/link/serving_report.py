@@ -15,8 +15,8 @@ MAX_DRIFTED, MAX_INPUT_CHARS = 10, 48
 """With these limits, the served models take at most a third of a report."""
 MAX_VERSION, MAX_COUNT, MAX_UNIX_TIME_S = 2**31 - 1, 2**63 - 1, 1e11
 STATES = ("", "waiting", "downloading", "loading", "shadow", "active", "refused", "failed", "rolled_back", "withdrawn")
-_SCHEMA_FAILURE = with_tag("its schema would break clients", Tag.SCHEMA_BREAKS)
-_SCHEMA_WAIT = with_tag("its new schema needs the owner's acceptance", Tag.SCHEMA_UNACCEPTED)
+SCHEMA_FAILURE = with_tag("its schema would break clients", Tag.SCHEMA_BREAKS)
+SCHEMA_WAIT = with_tag("its new schema needs the owner's acceptance", Tag.SCHEMA_UNACCEPTED)
 """The start of the reason for an undeclared change of the schema, and for a declared one."""
 
 

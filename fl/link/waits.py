@@ -15,11 +15,11 @@ LIMITS = "the owner's limits: "
 """Prefix of the text that a link reports while its owner's policy blocks work."""
 RUN_OVER = with_tag("the run is over", Tag.RUN_OVER)
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
-_SPACE = "disk space: "
+SPACE = "disk space: "
 """Prefix of the text that a link reports while its state directory is full."""
-_DUPLICATE = with_tag("another machine uses this site's identity", Tag.DUPLICATE)
+DUPLICATE = with_tag("another machine uses this site's identity", Tag.DUPLICATE)
 """The start of the gateway's messages to both machines."""
-_DUPLICATE_KEY = "fl-duplicate"
+DUPLICATE_KEY = "fl-duplicate"
 """gRPC metadata of the ``Hello`` of a link that was last refused as a duplicate."""
 
 _WAITS: dict[Wait, Tag] = {

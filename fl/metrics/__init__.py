@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 Metrics = Mapping[str, float]
 
-_PERSONALISED = "personalised_"
+PERSONALISED = "personalised_"
 
 SITE_MEAN = "_site_mean"
 """The suffix of a mean of the sites' own values, weighted by their examples."""
@@ -73,7 +73,7 @@ def direction_of(metric: str, directions: Mapping[str, str] | None = None) -> st
     """
     declared = directions or {}
     base = base_name(metric)
-    for name in (metric, metric.removeprefix(_PERSONALISED), base):
+    for name in (metric, metric.removeprefix(PERSONALISED), base):
         if name in declared:
             return declared[name]
     return _KNOWN_DIRECTIONS.get(_DATA_PREFIX.sub("", base))
@@ -86,7 +86,7 @@ def direction_hint(metric: str) -> str:
 
 def base_name(metric: str) -> str:
     """Return the name that the task has given a metric, without what the run adds to it."""
-    return requested_name(metric.removeprefix(_PERSONALISED))
+    return requested_name(metric.removeprefix(PERSONALISED))
 
 
 def requested_name(metric: str) -> str:
@@ -109,7 +109,7 @@ def reported_name(metric: str, names: Collection[str]) -> str:
     return metric + SITE_MEAN if metric not in names and metric + SITE_MEAN in names else metric
 
 
-def _declared_directions(config: Mapping[str, Any]) -> Mapping[str, str]:
+def declared_directions(config: Mapping[str, Any]) -> Mapping[str, str]:
     """Return the directions in a run's stored configuration, which include those of its task."""
     return (config.get("evaluation") or {}).get("directions") or {}
 

@@ -71,7 +71,7 @@ def chi_squared_sf(statistic: float, df: float) -> float:
     return 1 - factor * total
 
 
-def _f_sf(statistic: float, df: float, df_denominator: float) -> float:
+def f_sf(statistic: float, df: float, df_denominator: float) -> float:
     """Return the probability that an F variable exceeds ``statistic``."""
     a, b, odds = df_denominator / 2, df / 2, statistic * df / df_denominator
     if not 0 < odds < math.inf:

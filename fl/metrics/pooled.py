@@ -125,7 +125,7 @@ def of_classes(names: Iterable[str], sums: Sums | None = None) -> list[str]:
     """
     names = list(names)
     known = (*CLASSIFICATION_METRICS, MATRIX, CURVE)
-    derived = [name for name in derivable(names) if sums and _num_classes(sums) and not sums.get(f"{name}/below")]
+    derived = [name for name in derivable(names) if sums and num_classes(sums) and not sums.get(f"{name}/below")]
     return [name for name in names if name in known or TABLE_OF.get(name) in names or name in derived]
 
 
@@ -284,7 +284,7 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
 def _brier_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64]) -> dict[str, float]:
     """Return the sums of the Brier score, and enter the bin of each example's risks in ``cells``."""
     error2 = 0.0
-    for label in _classes_with_curves(odds_NC.shape[1]):
+    for label in classes_with_curves(odds_NC.shape[1]):
         cells[f"risk{label}"] = score_bins.default_bins(odds_NC[:, label])
         error2 += float(((risks_of(odds_NC[:, label]) - (targets_N == label)) ** 2).sum())
     return {RISKS: len(targets_N), RISK_ERROR2: error2}
@@ -298,7 +298,7 @@ def risks_of(odds_N: F64) -> F64:
 def _histogram_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64]) -> dict[str, float]:
     """Return the histograms and their ties, and enter each example's bins in ``cells``."""
     parts = []
-    for label in _classes_with_curves(odds_NC.shape[1]):
+    for label in classes_with_curves(odds_NC.shape[1]):
         bins_N = cells[str(label)] = score_bins.bins_of(label, odds_NC[:, label])
         for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
             parts.append(_nonzero_counts(f"{key}{label}.", np.bincount(bins_N[chosen], minlength=BINS)))
@@ -394,7 +394,7 @@ def _withholding(name: str, sums: Sums, names: Sequence[str]) -> str:
     if name in NEED_COUNTS and name in of_classes(names, sums):
         if sums.get(WITHHELD_COUNTS):
             return SMALL_CELLS
-        return SMALL_CLASSES if sums.get(WITHOUT_COUNTS) and not _by_class(sums, "there") else ""
+        return SMALL_CLASSES if sums.get(WITHOUT_COUNTS) and not by_class(sums, "there") else ""
     if name in NEED_HISTOGRAMS and name in of_classes(names, sums):
         if sums.get(WITHOUT_SCORES) and not histograms(sums):
             return SMALL_CLASSES
@@ -423,8 +423,8 @@ def tables(names: Iterable[str], sums: Sums) -> Tables:
     """
     wanted = [] if sums.get(BAD) else list(names)
     has_matrix = MATRIX in wanted and not (sums.get(WITHHELD_COUNTS) or sums.get(WITHHELD_MATRIX))
-    cells = _by_class(sums, "cell") if has_matrix else {}
-    size = min(_num_classes(sums), diagnostic.MAX_MATRIX_CLASSES) if cells else 0
+    cells = by_class(sums, "cell") if has_matrix else {}
+    size = min(num_classes(sums), diagnostic.MAX_MATRIX_CLASSES) if cells else 0
     return Tables(
         confusion_matrix=tuple(
             tuple(round(cells.get(row * size + column, 0)) for column in range(size)) for row in range(size)
@@ -436,7 +436,7 @@ def tables(names: Iterable[str], sums: Sums) -> Tables:
 
 def calibration_curve(sums: Sums) -> tuple[diagnostic.RiskGroup, ...]:
     """Return the points of the calibration curve that merged bins cannot have moved."""
-    curves, risks_K = _risk_curves(sums)
+    curves, risks_K = risk_curves(sums)
     return merged_bins.accurate_groups(diagnostic.calibration_curve(curves, risks_K), _moved(sums) * len(curves))
 
 
@@ -466,7 +466,7 @@ def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
         return "no site's evaluation set has an event that precedes another row's time"
     if name not in (*of_classes(names, sums), *REGRESSION_METRICS):
         return NO_DENOMINATOR
-    if TABLE_OF.get(name) == MATRIX and _by_class(sums, "there"):
+    if TABLE_OF.get(name) == MATRIX and by_class(sums, "there"):
         return f"the evaluation set has no {'positive' if name == 'sensitivity' else 'negative'} case"
     if name == "calibration_error" and _lacks_curves(sums):
         return f"with more than two classes, evaluation.metrics must also have {CURVE}"
@@ -486,13 +486,13 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
     if table and name == "brier":
         return sums.get(RISK_ERROR2, 0.0) / sums[RISKS] if sums.get(RISKS) else math.nan
     if table == CURVE:
-        return math.nan if _lacks_curves(sums) else diagnostic.calibration_error(*_risk_curves(sums))
+        return math.nan if _lacks_curves(sums) else diagnostic.calibration_error(*risk_curves(sums))
     if table == MATRIX or name in ("balanced_accuracy", "f1"):
-        actual, hit, predicted = (_by_class(sums, key) for key in ("there", "hit", "said"))
+        actual, hit, predicted = (by_class(sums, key) for key in ("there", "hit", "said"))
         if name == "sensitivity":
-            return diagnostic.sensitivity(actual, hit, _classes_with_curves(_num_classes(sums)))
+            return diagnostic.sensitivity(actual, hit, classes_with_curves(num_classes(sums)))
         if name == "specificity":
-            return diagnostic.specificity(actual, hit, predicted, _classes_with_curves(_num_classes(sums)))
+            return diagnostic.specificity(actual, hit, predicted, classes_with_curves(num_classes(sums)))
         if name == "balanced_accuracy":
             return mean(hit.get(label, 0) / count for label, count in actual.items())
         return mean(
@@ -503,7 +503,7 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
         return math.nan
     if name in RANKING_METRICS:
         curves = histograms(sums)
-        area = _auroc if name == "auroc" else functools.partial(_average_precision, unequal=_unequal_share(sums))
+        area = auroc if name == "auroc" else functools.partial(_average_precision, unequal=_unequal_share(sums))
         return mean(area(*curves[label]) for label in sorted(curves) if all(part.any() for part in curves[label]))
     if name in REGRESSION_METRICS:
         number, error2 = sums.get("examples", 0), sums.get("error2", 0.0)
@@ -519,21 +519,21 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
 
 def _lacks_curves(sums: Sums) -> bool:
     """Whether the masked sum had room for only two classes; see ``layout``."""
-    return _num_classes(sums) > 2 and len(histograms(sums)) == 1
+    return num_classes(sums) > 2 and len(histograms(sums)) == 1
 
 
-def _num_classes(sums: Sums) -> int:
+def num_classes(sums: Sums) -> int:
     """Return the model's number of classes, which is part of the name of one sum; 0 without examples."""
-    return min(max(_by_class(sums, "model"), default=0), MAX_MODEL_CLASSES)
+    return min(max(by_class(sums, "model"), default=0), MAX_MODEL_CLASSES)
 
 
-def _risk_curves(sums: Sums) -> tuple[list[tuple[F64, F64]], F64]:
+def risk_curves(sums: Sums) -> tuple[list[tuple[F64, F64]], F64]:
     """Return the histograms that have examples, and the predicted risk at the centre of each bin."""
     curves = [curve for _, curve in sorted(histograms(sums).items()) if (curve[0] + curve[1]).sum() > 0]
     return curves, risks_of(score_bins.default_centres())
 
 
-def _auroc(positives: F64, negatives: F64) -> float:
+def auroc(positives: F64, negatives: F64) -> float:
     """Return the probability that a positive example scores higher than a negative one; ties count half."""
     below = np.cumsum(negatives) - negatives
     return float((positives * (below + negatives / 2)).sum() / (positives.sum() * negatives.sum()))
@@ -574,7 +574,7 @@ def _log_odds(scores_NC: F64) -> F64:
     return found
 
 
-def _classes_with_curves(number: int) -> Sequence[int]:
+def classes_with_curves(number: int) -> Sequence[int]:
     """Return the classes that have a curve. Of two classes only the second has one; the first's is its mirror image."""
     return range(1 if number == 2 else 0, number)
 
@@ -583,7 +583,7 @@ def _nonzero_counts(key: str, counts: I64) -> dict[str, float]:
     return {f"{key}{place}": int(counts[place]) for place in np.flatnonzero(counts)}
 
 
-def _by_class(sums: Sums, key: str) -> dict[int, float]:
+def by_class(sums: Sums, key: str) -> dict[int, float]:
     found = {int(name[len(key) :]): value for name, value in sums.items() if _is_count(name, key) and value}
     return dict(sorted(found.items()))
 
@@ -632,7 +632,7 @@ def _count_names(names: Sequence[str], classes: int) -> Iterator[str]:
         yield from (f"cell{place}" for place in range(classes**2 if classes <= diagnostic.MAX_MATRIX_CLASSES else 0))
     if NEED_HISTOGRAMS & {*names}:
         yield from (MERGED, MERGED_PEOPLE, WITHOUT_SCORES)
-        for label in _classes_with_curves(min(possible)):
+        for label in classes_with_curves(min(possible)):
             yield from (f"{key}{label}.{place}" for key in ("of", "not") for place in range(BINS))
 
 

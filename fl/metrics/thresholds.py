@@ -18,7 +18,7 @@ _MIN_ROWS_FOR_VARIANCE = 10
 _MAX_STD_RATIO = 1.25
 """How far a computed ``target_std`` may exceed the standard deviation of the evaluation targets."""
 
-_CORRECTED_LOSS = "corrected_loss"
+CORRECTED_LOSS = "corrected_loss"
 """The metric that centralised evaluation adds if ``target_std`` is inflated."""
 
 
@@ -68,7 +68,7 @@ class Bound(Interval):
         return str(self).replace(" and ", ", ")
 
 
-def _loss_correction(metrics: Mapping[str, float | None], rows: int, *, max_ratio: float = _MAX_STD_RATIO) -> float:
+def loss_correction(metrics: Mapping[str, float | None], rows: int, *, max_ratio: float = _MAX_STD_RATIO) -> float:
     """Return the factor that corrects a regression's loss for an inflated ``target_std``; usually 1.
 
     The loss is the mean squared error over ``target_std`` squared, so outliers in the training targets make any model

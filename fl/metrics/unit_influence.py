@@ -110,7 +110,7 @@ def obstacle(name: str, asked: Sequence[str], totals: pooled.Sums) -> str:
         return ""
     if name not in (*OF_HISTOGRAMS, *OF_CONFUSION):
         return NO_METHOD
-    num_classes = len(pooled.histograms(totals) if name in OF_HISTOGRAMS else pooled._by_class(totals, "there"))
+    num_classes = len(pooled.histograms(totals) if name in OF_HISTOGRAMS else pooled.by_class(totals, "there"))
     return f"there are more than {MAX_CLASSES} classes" if num_classes > MAX_CLASSES else ""
 
 
@@ -172,7 +172,7 @@ def sides_of_auroc(totals: pooled.Sums) -> Iterator[Side]:
     """Yield the positives and the negatives of each curve."""
     curves = _curves(totals)
     for label, (positives_K, negatives_K) in curves.items():
-        area = pooled._auroc(positives_K, negatives_K)
+        area = pooled.auroc(positives_K, negatives_K)
         lower_negatives_K = (np.cumsum(negatives_K) - negatives_K / 2) / negatives_K.sum()
         higher_positives_K = 1 - (np.cumsum(positives_K) - positives_K / 2) / positives_K.sum()
         yield Side(label, True, lower_negatives_K, float(positives_K.sum()), area, len(curves))
@@ -210,12 +210,12 @@ def _of_brier(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
 
 def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
     """Each of these metrics is a mean of one ratio for each class."""
-    actual = pooled._by_class(totals, "there")
-    hits = pooled._by_class(totals, "hit")
-    predicted = pooled._by_class(totals, "said")
+    actual = pooled.by_class(totals, "there")
+    hits = pooled.by_class(totals, "hit")
+    predicted = pooled.by_class(totals, "said")
     labels: Sequence[int] = sorted({*actual, *predicted})
     if name in ("sensitivity", "specificity"):
-        labels = pooled._classes_with_curves(min(pooled._num_classes(totals), MAX_CLASSES))
+        labels = pooled.classes_with_curves(min(pooled.num_classes(totals), MAX_CLASSES))
     ratios = []
     for label in labels:
         is_actual_N = (cells["actual"] == label).astype(np.float64)

@@ -19,7 +19,7 @@ DISCLOSES: Mapping[str, str] = {kind: spec.discloses for kind, spec in ANALYSIS_
 
 KINDS = tuple(DISCLOSES)
 MAX_SUMS = 10_000
-_BY_SITE = "task.by_site shows the centre this site's own estimate and standard error, even with secure aggregation"
+BY_SITE = "task.by_site shows the centre this site's own estimate and standard error, even with secure aggregation"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

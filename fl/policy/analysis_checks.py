@@ -13,13 +13,13 @@ from collections.abc import Iterator
 import numpy as np
 
 from fl.analyses import Analysis, controlled_cells, coverage, incomplete
-from fl.analyses.errors import _naming
+from fl.analyses.errors import naming
 from fl.analyses.omissions import Omission
-from fl.analyses.query import _ROWS, AnalysisQuery
+from fl.analyses.query import ROWS, AnalysisQuery
 from fl.analyses.study import Study
 from fl.data import data_warnings, people_counts
 from fl.errors import TaskError
-from fl.policy.analyses import _BY_SITE, CUSTOM
+from fl.policy.analyses import BY_SITE, CUSTOM
 from fl.policy.request import DecodedRequest, is_fit_request
 from fl.secagg.errors import PolicyError
 from fl.tasks import registry
@@ -51,19 +51,19 @@ def check_options(job: DecodedRequest) -> None:
     Raises:
         PolicyError: Naming the key.
     """
-    task, approved = _analysis(job), job.site.access.approved_analysis
+    task, approved = analysis(job), job.site.access.approved_analysis
     for name, part in task._parts().items():
-        with _naming(name):  # the approval of a study covers its parts
+        with naming(name):  # the approval of a study covers its parts
             _check_options(dataclasses.replace(job, task=part), is_approved=kinds_of(task) == (approved,))
 
 
 def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
-    task, policy = _analysis(job), job.policy.analyses
+    task, policy = analysis(job), job.policy.analyses
     for kind in kinds_of(task):
         if not is_approved and kind not in (*policy.allow, job.site.access.approved_analysis):
             raise PolicyError(policy.refusal(kind))
     if task._reveals_site() and not (policy.site_estimates or job.site.access.approved_analysis):
-        raise PolicyError(f"{_BY_SITE}; its owner can set site_estimates = true under [analyses]")
+        raise PolicyError(f"{BY_SITE}; its owner can set site_estimates = true under [analyses]")
     scope = task.scope()
     if policy.min_time_step and scope.time_step == 0:
         raise PolicyError(
@@ -85,7 +85,7 @@ def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
 
 def max_sums(job: DecodedRequest) -> int | None:
     """Return the owner's limit on the sums of the job's fit."""
-    limits = (job.policy.analyses.sums.get(kinds_of(part)[0]) for part in _analysis(job)._parts().values())
+    limits = (job.policy.analyses.sums.get(kinds_of(part)[0]) for part in analysis(job)._parts().values())
     return min(filter(None, limits), default=None)
 
 
@@ -108,9 +108,9 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
     Raises:
         PolicyError: With the policy key, but not the actual number.
     """
-    data, task = job.policy.data, _analysis(job)
+    data, task = job.policy.data, analysis(job)
     if "" not in task._parts():
-        _check_omission(job, _check_parts(job))
+        _check_omission(job, check_parts(job))
         return
     if not rows and data.min_rows == 1:  # with a higher minimum, the refusal must not show that there are none
         if task._criteria():
@@ -147,15 +147,15 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
         )
 
 
-def _check_parts(job: DecodedRequest) -> set[str]:
+def check_parts(job: DecodedRequest) -> set[str]:
     """Check the rows of each part as if it ran alone. Return the columns of the subgroups that do not pass."""
-    task = _analysis(job)
+    task = analysis(job)
     query = job.query if is_fit(job) else None
-    subgroups = task._subgroups() if isinstance(task, Study) else {}
+    subgroups = task.subgroups() if isinstance(task, Study) else {}
     withheld: set[str] = set()
     for name, part in task._parts().items():
-        with _naming(name):
-            rows = _ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
+        with naming(name):
+            rows = ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
             try:
                 check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=name in subgroups)
             except PolicyError:
@@ -169,7 +169,7 @@ def _check_omission(job: DecodedRequest, withheld: set[str]) -> None:
     """Refuse a study's sum unless it leaves out the withheld columns; see ``fl.analyses.omissions``."""
     if not withheld:
         return
-    omission = job.query._omitted() if isinstance(job.query, AnalysisQuery) else Omission()
+    omission = job.query.omitted() if isinstance(job.query, AnalysisQuery) else Omission()
     if not (withheld.issubset(omission.columns) and (job.is_masked or omission.includes_table_one)):
         raise PolicyError(f"{_describe_withheld(withheld)}; remove these subgroups, or start the fit again")
 
@@ -181,7 +181,7 @@ def _describe_withheld(columns: set[str]) -> str:
 def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     """Describe the site's cells that a centre which counts rows could publish for too few people."""
     yield from (f"a value of column {column} is rarer" for column in _small_cells(job, min_cell))
-    task = _analysis(job)
+    task = analysis(job)
     rows = task.read(job.site)
     yield from (f"{cell.what} is rarer" for cell in task._cells() if 0 < cell.people(rows) < min_cell)
     merges_cells = type(task)._shares is not Analysis._shares
@@ -207,7 +207,7 @@ def preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, list[str]]:
         return "", []
     try:
         check_options(job)
-        withheld = _check_parts(job) if may_read else set()
+        withheld = check_parts(job) if may_read else set()
     except PolicyError as err:
         return err.message, []
     if withheld:
@@ -216,13 +216,13 @@ def preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, list[str]]:
     return "", sorted(withheld)
 
 
-def _warn_of_coverage(job: DecodedRequest) -> None:
+def warn_of_coverage(job: DecodedRequest) -> None:
     """With a fit's first sum, report what the site lacks. A warning names the site, so a masked sum has none."""
-    task, query = _analysis(job), job.query
+    task, query = analysis(job), job.query
     if job.is_masked or not isinstance(query, AnalysisQuery) or query.number > 1:
         return
-    for name, part in query._covered(task).items():
-        rows = _ROWS.read(query.fit, part, job.site)
+    for name, part in query.covered(task).items():
+        rows = ROWS.read(query.fit, part, job.site)
         coverage.warn_of_columns(part, rows)
         if not task._is_subgroup(name):
             coverage.warn_of_rows(part, rows)
@@ -234,18 +234,18 @@ def check_private_query(job: DecodedRequest) -> None:
     Raises:
         TaskError: If it differs.
     """
-    if job.query != _analysis(job).private_query():
+    if job.query != analysis(job).private_query():
         raise TaskError("the private query does not match the options of the analysis", public=True)
 
 
-def _analysis(job: DecodedRequest) -> Analysis:
+def analysis(job: DecodedRequest) -> Analysis:
     assert isinstance(job.task, Analysis)
     return job.task
 
 
 def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
     """Yield the categorical, recoded and binary columns in which a value, or a missing one, has too few people."""
-    task = _analysis(job)
+    task = analysis(job)
     source = task.source()
     source = dataclasses.replace(source, group=job.site.split_column(source.group))
     rows = task._read_rows(source, job.site, "training")

@@ -22,7 +22,7 @@ def check_minimums(policy: OwnerPolicy, rows: int | None, people: int | None = N
     policy.data.check_people(people)
 
 
-def _check_unmasked(policy: OwnerPolicy, kind: str, access: DataAccess) -> None:
+def check_unmasked(policy: OwnerPolicy, kind: str, access: DataAccess) -> None:
     """Refuse an unmasked reply to a message of this type, before the app runs."""
     if not policy.secagg.required:  # first, because no approval could settle it
         policy.check_non_private()

@@ -55,7 +55,7 @@ def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
             raise PolicyError("the task's options, the split or the dataset differ from those of the fit's first sum")
         if entry is None or entry.rows != rows:
             # The ledger may have dropped this fit today, so the daily count must not recognise it.
-            for _ in query._covered(analysis_checks._analysis(job)):
+            for _ in query.covered(analysis_checks.analysis(job)):
                 job.policy.data.count_in(ledger, os.urandom(DIGEST_CHARS // 2).hex())
             entry = FitEntry(specification=specification, rows=rows)
         elif max_sums is None or step in entry.steps:

@@ -10,7 +10,7 @@ import numpy as np
 
 from fl.policy.request import DecodedRequest
 from fl.secagg.errors import PolicyError
-from fl.tasks.data.units import Part, _protected_people, count_people
+from fl.tasks.data.units import Part, count_people, protected_people
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.user_code import seeds
 
@@ -43,7 +43,7 @@ def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | No
         )
     if data.min_people:
         data.check_people(count_people(job.task, job.site, part))
-    is_identified = _check_min_cell(job, part)
+    is_identified = check_min_cell(job, part)
     if num_used is None or num_used >= num_examples:
         return
     if num_used < data.min_rows:
@@ -54,12 +54,12 @@ def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | No
         raise _too_few_batches(f"people than the site's policy requires (data.min_cell = {data.min_cell})")
 
 
-def _check_min_cell(job: DecodedRequest, part: Part) -> bool:
+def check_min_cell(job: DecodedRequest, part: Part) -> bool:
     """Refuse a part with fewer people than ``data.min_cell``; return whether its people are known."""
     min_cell = job.policy.data.min_cell
     if min_cell == 1:
         return False
-    people_N = _protected_people(job.task, job.site, part)
+    people_N = protected_people(job.task, job.site, part)
     if people_N is not None and len(np.unique(people_N)) < min_cell:
         raise PolicyError(
             f"the site has fewer people than its policy requires (data.min_cell = {min_cell})", key="data.min_cell"

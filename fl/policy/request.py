@@ -12,7 +12,7 @@ from fl.arrays import Arrays
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
-from fl.protocol.operations import _INTERVAL_QUERIES, ANALYSIS, Operation, RunQuery, computes, operation_of
+from fl.protocol.operations import ANALYSIS, INTERVAL_QUERIES, Operation, RunQuery, computes, operation_of
 from fl.protocol.port import Request
 from fl.queries import Query, Vote, query_of
 from fl.queries.base import KIND
@@ -25,7 +25,7 @@ GENERAL_QUERIES = (
     "refinement",
     "row-count",
     "evaluation",
-    *_INTERVAL_QUERIES,
+    *INTERVAL_QUERIES,
     "vote",
     "noised statistics",
     "noised evaluation",

@@ -65,8 +65,8 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.Evaluate: Rule(releases="evaluate"),
     operations.EvaluatePersonalised: Rule(releases="evaluate"),
     operations.Personalise: Rule(releases="", can_be_private=True),  # its result stays at the site
-    operations._TrainBaseline: Rule(releases="", can_be_private=True),
-    operations._CompareBaseline: Rule(releases="", can_be_private=True),
+    operations.TrainBaseline: Rule(releases="", can_be_private=True),
+    operations.CompareBaseline: Rule(releases="", can_be_private=True),
     operations.Train: Rule(releases="train", can_be_private=True, is_update=True),
     operations.RunQuery: Rule(releases="answer queries", can_be_private=True, is_query=True),
 }
@@ -113,7 +113,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
             analysis_checks.check_private_query(job)
     if isinstance(job.operation, operations.Personalise) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
-    if operations._is_interval_query(job.operation) and (refusal := intervals_refusal(job)):
+    if operations.is_interval_query(job.operation) and (refusal := intervals_refusal(job)):
         raise PolicyError(refusal, key="data.intervals")
     if not rule.releases:
         return rule
@@ -136,7 +136,7 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         return
     if analysis_checks.is_fit(job) and not job.private:
         analysis_checks.check_rows(job, result.rows, result.people)
-        analysis_checks._warn_of_coverage(job)
+        analysis_checks.warn_of_coverage(job)
         return
     data = job.policy.data
     has_default_limit = data.min_rows == 1
@@ -146,7 +146,7 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
     if isinstance(job.query, Moments) and job.query.training_only:
         _check_both_parts(job, result)
     if job.operation.uses_split and not job.private:
-        minimums._check_min_cell(job, "evaluation")
+        minimums.check_min_cell(job, "evaluation")
     if data.min_people and isinstance(job.task, Analysis) and job.operation.uses_split and not job.private:
         data.check_people(job.task.read(job.site, "evaluation").people)  # only complete cases are evaluated
     elif data.min_people:

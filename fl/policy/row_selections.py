@@ -22,7 +22,7 @@ from fl.data.holdout import Holdout, holdout_of
 from fl.data.tables.words import as_text
 from fl.errors import ConfigError, FLError
 from fl.policy.loader import Policy
-from fl.protocol.approval import _UNDECLARED
+from fl.protocol.approval import UNDECLARED
 from fl.tasks import registry
 from fl.tasks.base import Task
 from fl.tasks.builtin.row_filter import built_in_option
@@ -257,7 +257,7 @@ def explain(selections: Iterable[Selection]) -> str:
         f"{key} ({', '.join(columns[:MAX_NAMED])}{', ...' * (len(columns) > MAX_NAMED)})" if columns else key
         for key, columns in keys.items()
     )
-    return f"{_UNDECLARED} by {', '.join(named)}"
+    return f"{UNDECLARED} by {', '.join(named)}"
 
 
 def _of_options(options: Mapping[str, Any], columns: Iterable[str]) -> Iterator[Selection]:

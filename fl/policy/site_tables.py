@@ -79,10 +79,10 @@ class AppsPolicy:
             *(("trusted key", key) for key in self.trusted_keys),
             *bases,
             ("approvals", f"needed for {pending}" if approvals.enabled else "off"),
-            *(("", note) for note in self._approval_notes(approvals)),
+            *(("", note) for note in self.approval_notes(approvals)),
         ]
 
-    def _approval_notes(self, approvals: ApprovalsPolicy) -> list[str]:
+    def approval_notes(self, approvals: ApprovalsPolicy) -> list[str]:
         """Say what runs without a decision, because an owner with approvals expects to be asked."""
         if not self.builtin or not approvals.enabled or approvals.every_study:
             return []

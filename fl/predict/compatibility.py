@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fl.data.tables.words import as_text
-from fl.predict.manifest import Input, Manifest, _fits
+from fl.predict.manifest import Input, Manifest, fits
 
 
 def difference(old: Manifest, new: Manifest) -> str:
@@ -29,13 +29,13 @@ def _output_difference(old: Manifest, new: Manifest) -> str:
         return f"the output changes from {_output(old)} to {_output(new)}"
     if old.is_multilabel != new.is_multilabel:
         return f"the new model predicts {'several labels' if new.is_multilabel else 'only one label'} for each row"
-    outputs = {spec.name: spec for spec in new._graph_outputs}
-    for was in old._graph_outputs:
+    outputs = {spec.name: spec for spec in new.graph_outputs}
+    for was in old.graph_outputs:
         if (now := outputs.get(was.name)) is None:
             return f"the new model lacks the output {was.name}"
         if now != was:
             return f"output {was.name} changes from {was.dtype} {list(was.shape)} to {now.dtype} {list(now.shape)}"
-    if new._graph_outputs[: len(old._graph_outputs)] != old._graph_outputs:
+    if new.graph_outputs[: len(old.graph_outputs)] != old.graph_outputs:
         return "the order of the outputs changes"
     return ""
 
@@ -52,7 +52,7 @@ def _input_difference(old: Input, new: Input) -> str:
         return "must now be above 0"
     if 0 < new.num_indices < old.num_indices:
         return f"no longer accepts indices above {new.num_indices - 1}"
-    if old.kind == "tensor" and (old.dtype != new.dtype or not _fits(old.shape, new.shape)):
+    if old.kind == "tensor" and (old.dtype != new.dtype or not fits(old.shape, new.shape)):
         return f"changes from {old.dtype} {list(old.shape)} to {new.dtype} {list(new.shape)}"
     known = {as_text(value) for value in new.values}
     if lost := [str(as_text(value)) for value in old.values if as_text(value) not in known]:

@@ -32,7 +32,7 @@ from fl.data.tables.row_reader import RowReader
 from fl.data.tables.rules import ColumnRules
 from fl.data.texts import normalise_text
 from fl.errors import InputError, TaskError
-from fl.predict.manifest import Input, _fits
+from fl.predict.manifest import Input, fits
 from fl.predict.runtime import Arrays
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema, Settings
 from fl.system.error_details import (
@@ -139,7 +139,7 @@ class Encoder:
         """Return an input as one Python value for each row."""
         rules = self._rules.get(spec.name)
         is_date = spec.kind == "date"
-        has_codes = bool(rules and len(rules._codes)) and not is_date
+        has_codes = bool(rules and len(rules.codes)) and not is_date
         if isinstance(values, np.ndarray):
             if values.ndim != 1 and values.shape[1:] != (1,):
                 raise InputError(f"input {spec.name} has the shape {list(values.shape)}, but needs one value per row")
@@ -150,7 +150,7 @@ class Encoder:
         cells = list(values)
         for narrow in {*map(type, cells)} & {np.float16, np.float32} if has_codes else ():
             rows = [row for row, cell in enumerate(cells) if type(cell) is narrow]
-            wide, is_ambiguous = self._rules[spec.name]._widen(np.array([cells[row] for row in rows]))
+            wide, is_ambiguous = self._rules[spec.name].widen(np.array([cells[row] for row in rows]))
             if is_ambiguous.any():
                 what = f"has a rounded code that fits two categories in row {first_row + rows[is_ambiguous.argmax()]}"
                 raise InputError(f"input {spec.name} {what}", hint="send it as BYTES, INT64 or FP64")
@@ -225,7 +225,7 @@ def encode_tensor(spec: Input, values: Any, first_row: int = 1) -> npt.NDArray[A
         raise InputError(f"input {spec.name} must be {wanted}") from None
     if given.dtype.kind not in "biuf":
         raise InputError(f"input {spec.name} must be {wanted}")
-    if given.ndim == 0 or not _fits(given.shape[1:], spec.shape):
+    if given.ndim == 0 or not fits(given.shape[1:], spec.shape):
         raise InputError(f"input {spec.name} has the shape {list(given.shape)}, but must be {wanted}")
     with np.errstate(invalid="ignore", over="ignore"):
         tensor = np.ascontiguousarray(given, spec.dtype)

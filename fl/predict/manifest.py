@@ -50,7 +50,7 @@ class Input:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _Output:
+class Output:
     """One output of the graph. ``shape`` is that of one row, with -1 for a length that depends on the inputs."""
 
     name: str
@@ -58,7 +58,7 @@ class _Output:
     dtype: Literal["bool", "int64", "float32", "float64"] = "float64"
 
 
-def _fits(shape: Sequence[int], declared: Sequence[int]) -> bool:
+def fits(shape: Sequence[int], declared: Sequence[int]) -> bool:
     """Whether a shape is the declared one, in which -1 is any length above 0."""
     pairs = zip(shape, declared, strict=True)
     return len(shape) == len(declared) and all(size == wanted or wanted < 0 < size for size, wanted in pairs)
@@ -88,7 +88,7 @@ class Manifest:
     target: str = ""
     classes: tuple[str | int | float | bool, ...] = ()
     output: Literal["value", "log_hazard_ratio"] = "value"
-    outputs: tuple[_Output, ...] = ()
+    outputs: tuple[Output, ...] = ()
     is_multilabel: bool = False
     parser: dict[str, Any] = dataclasses.field(default_factory=dict)
     lineage: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -96,13 +96,13 @@ class Manifest:
     @property
     def output_name(self) -> str:
         """The name of the graph's first output."""
-        return self._graph_outputs[0].name
+        return self.graph_outputs[0].name
 
     @property
-    def _graph_outputs(self) -> tuple[_Output, ...]:
+    def graph_outputs(self) -> tuple[Output, ...]:
         if self.classes and not self.outputs:
-            return (_Output(name="probabilities", shape=(len(self.classes),), dtype="float32"),)
-        return self.outputs or (_Output(name=self.output),)
+            return (Output(name="probabilities", shape=(len(self.classes),), dtype="float32"),)
+        return self.outputs or (Output(name=self.output),)
 
     def to_json(self) -> str:
         """Serialise the manifest in the lowest format that can express it, which keeps an export's digest stable."""

@@ -16,7 +16,7 @@ from fl.data.tables.words import as_text
 from fl.errors import FLError, InputError
 from fl.predict import onnx_file, selftest
 from fl.predict.encoding import Encoder
-from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest, _fits
+from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest, fits
 from fl.predict.options import ReadOptions
 from fl.predict.runtime import Arrays, Session
 from fl.predict.schema import TOKEN_INPUTS, Schema
@@ -64,7 +64,7 @@ class Predictor:
         self._schema = Schema(self.manifest)
         self._encoder = Encoder(self._schema, metadata.get(TOKENIZER_KEY))
         self._session = Session(content, threads)
-        self._outputs = self.manifest._graph_outputs
+        self._outputs = self.manifest.graph_outputs
         self._labels = _labels(self.manifest.classes)
         self._has_text = any(spec.kind == "text" for spec in self.manifest.inputs)
         if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != len(self._outputs):
@@ -121,9 +121,9 @@ class Predictor:
         scorer = Scorer(self._schema, self._encoder, self.run, options or ReadOptions())
         suffix = target.suffix.lower() if target else ".csv"
         if target and suffix == ".npz":
-            return writers._write_npz(scorer._collect_path(Path(source), progress), target)
+            return writers.write_npz(scorer.collect_path(Path(source), progress), target)
         if suffix == ".csv":
-            scorer._check_fits_csv()
+            scorer.check_fits_csv()
         return writers.write(scorer.score_path(Path(source), progress), target)
 
     def encode(self, columns: Mapping[str, Any]) -> Arrays:
@@ -169,9 +169,9 @@ class Predictor:
 
     def _run_batch(self, encoded: Mapping[str, npt.NDArray[Any]]) -> Arrays:
         outputs = {}
-        for spec, output in zip(self._outputs, self._session._run_all(encoded), strict=True):
+        for spec, output in zip(self._outputs, self._session.run_all(encoded), strict=True):
             shape, kind = [len(encoded[self._schema.graph_inputs[0]]), *spec.shape], np.dtype(spec.dtype).kind
-            if not isinstance(output, np.ndarray) or output.dtype.kind != kind or not _fits(output.shape, shape):
+            if not isinstance(output, np.ndarray) or output.dtype.kind != kind or not fits(output.shape, shape):
                 raise FLError(f"the model's output {spec.name} is not a {spec.dtype} tensor of the shape {shape}")
             outputs[spec.name] = output
         return outputs

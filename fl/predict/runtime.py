@@ -73,9 +73,9 @@ class Session:
         Raises:
             FLError: If the graph fails. The message has no input value.
         """
-        return self._run_all(inputs)[0]
+        return self.run_all(inputs)[0]
 
-    def _run_all(self, inputs: Mapping[str, npt.NDArray[Any]]) -> Sequence[npt.NDArray[Any]]:
+    def run_all(self, inputs: Mapping[str, npt.NDArray[Any]]) -> Sequence[npt.NDArray[Any]]:
         try:
             results: Sequence[npt.NDArray[Any]] = self._session.run(self.outputs, inputs)
         except Exception as err:

@@ -63,7 +63,7 @@ class Schema:
     def __init__(self, manifest: Manifest) -> None:
         self.inputs, self.target, self.classes = manifest.inputs, manifest.target, manifest.classes
         self.output = manifest.output
-        self._outputs, self._is_multilabel = manifest._graph_outputs, manifest.is_multilabel
+        self.outputs, self.is_multilabel = manifest.graph_outputs, manifest.is_multilabel
         if not _has_valid_outputs(manifest):
             raise ConfigError("the model's manifest has invalid outputs", hint="export the model again")
         self.names = [spec.name for spec in self.inputs]
@@ -115,7 +115,7 @@ def _is_valid(spec: Input) -> bool:
 
 
 def _has_valid_outputs(manifest: Manifest) -> bool:
-    first, *_ = outputs = manifest._graph_outputs
+    first, *_ = outputs = manifest.graph_outputs
     if manifest.classes and (first.name, first.shape[:1]) != ("probabilities", (len(manifest.classes),)):
         return False
     names = [spec.name for spec in outputs] + ["label"] * bool(manifest.classes)

@@ -35,19 +35,19 @@ class Scorer:
         self._encoder, self._run = encoder, run
         self._sources = Sources(schema, encoder, options)
         self._text = next((spec.name for spec in schema.inputs if spec.kind == "text"), None)
-        self._shapes = {spec.name: spec.shape for spec in schema._outputs}
+        self._shapes = {spec.name: spec.shape for spec in schema.outputs}
         self._variable = [spec.name for spec in schema.inputs if -1 in spec.shape]
         # For each result column: its output, and its class if the output is split into one column per class.
         self._columns: dict[str, tuple[str, int | None]] = {}
         has_class_columns = bool(schema.classes) and len(self._shapes.pop("probabilities")) == 1
         for name, prefix in (("label", "label"), ("probabilities", "probability")) if schema.classes else ():
-            if has_class_columns and (name != "label" or schema._is_multilabel):
+            if has_class_columns and (name != "label" or schema.is_multilabel):
                 self._columns |= {f"{prefix}_{as_text(it)}": (name, at) for at, it in enumerate(schema.classes)}
             else:
                 self._columns[name] = name, None
         self._columns |= {f"output_{name}" if name in self._columns else name: (name, None) for name in self._shapes}
         if schema.classes and not has_class_columns:
-            self._shapes["probabilities"] = schema._outputs[0].shape
+            self._shapes["probabilities"] = schema.outputs[0].shape
         # The batch size bounds the memory of the activations, and the time between two progress reports.
         is_slow = self._text is not None or any(spec.shape for spec in schema.inputs) or any(self._shapes.values())
         self._step = 32 if is_slow else 2048
@@ -63,14 +63,14 @@ class Scorer:
             columns = {name: _nested(values) for name, values in self._spread(results).items()}
             yield pa.table(_renamed(kept, columns) | columns)
 
-    def _collect_path(self, path: Path, progress: Progress | None = None) -> Arrays:
+    def collect_path(self, path: Path, progress: Progress | None = None) -> Arrays:
         import pyarrow as pa
 
         kept, parts = zip(*self._batches(path, progress), strict=True)
         table, results = pa.concat_tables(map(pa.table, kept)), self._joined([*part.values()] for part in parts)
         return _renamed({name: table[name].to_numpy() for name in table.column_names}, results) | results
 
-    def _check_fits_csv(self) -> None:
+    def check_fits_csv(self) -> None:
         for name, shape in self._shapes.items():
             if abs(math.prod(shape)) > _MAX_COLUMNS:
                 what = f"the output {name} has the shape {list(shape)} for each row, which is too large for CSV"
@@ -94,7 +94,7 @@ class Scorer:
     def collect(self, data: Any) -> Any:
         """See ``Predictor.predict``."""
         if isinstance(data, str | os.PathLike):
-            return self._collect_path(Path(data))
+            return self.collect_path(Path(data))
         pandas: Any = sys.modules.get("pandas")
         is_frame = pandas is not None and isinstance(data, pandas.DataFrame)
         if not (is_frame or isinstance(data, Mapping)):

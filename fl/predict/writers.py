@@ -63,7 +63,7 @@ def write(tables: Iterable[Any], out: Path | None) -> int:
         raise StorageError(err.message, hint="free some disk space, or choose another directory") from err
 
 
-def _write_npz(arrays: Arrays, out: Path) -> int:
+def write_npz(arrays: Arrays, out: Path) -> int:
     """Write arrays without pickles. ``np.savez`` cannot store one that is named ``file``."""
     with open_atomic(out) as file, zipfile.ZipFile(file, "w") as archive:
         for name, values in arrays.items():

@@ -304,7 +304,7 @@ class Ledger:
             RefusedError: If the run's terms have changed, it has used all its answers, or the ledger is damaged.
         """
         with self._locked():
-            self._check(self._read(), payment)
+            self.check_against(self._read(), payment)
 
     def charge(self, payment: Charge, answer: bytes | None = None) -> bytes | None:
         """Charge an answer to the budget. Call this after adding noise and before sending anything.
@@ -326,7 +326,7 @@ class Ledger:
             state = self._read()
             if answer is not None and (stored := self._stored_answer(state, payment)) is not None:
                 return stored
-            self._check(state, payment)
+            self.check_against(state, payment)
             if answer is not None:
                 self._store_answer(state, payment, answer)
             fields = dataclasses.asdict(payment)
@@ -514,7 +514,7 @@ class Ledger:
             self._head.unlink(missing_ok=True)
             return LedgerState()
 
-    def _check(self, state: LedgerState, charge: Charge) -> None:
+    def check_against(self, state: LedgerState, charge: Charge) -> None:
         spending = state.runs.get(charge.run)
         if spending and spending.terms != charge.terms:
             raise RefusedError(

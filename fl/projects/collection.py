@@ -70,7 +70,7 @@ def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> 
         files=tuple(paths),
         requirements=libraries,
         uses_src=modules.uses_src,
-        work_directory=code._needs_work_directory,
+        work_directory=code.needs_work_directory,
         network=code.network,
     )
     if not isinstance(code, script.ScriptCode):

@@ -103,7 +103,7 @@ def module_files(
     Raises:
         ConfigError: If there is no such module in the directory, or the project cannot be sent.
     """
-    files = _task_files(name, directory, code, is_sent=is_sent)
+    files = task_files(name, directory, code, is_sent=is_sent)
     if directory is not None and not files:
         package = name.partition(":")[0].partition(".")[0]
         is_in_source = bool(local_module_files(name, directory / manifest.SOURCE_DIRECTORY))
@@ -112,7 +112,7 @@ def module_files(
     return files
 
 
-def _task_files(
+def task_files(
     name: str, directory: Path | None, code: CodeSection | None = None, *, is_sent: bool = False
 ) -> dict[str, bytes]:
     """As ``module_files``, but empty for a task that is built in or installed."""

@@ -89,7 +89,7 @@ class ScriptCode(CodeSection):
     command: Command
 
     @property
-    def _needs_work_directory(self) -> bool:
+    def needs_work_directory(self) -> bool:
         return bool(self.work_directory) or "work" in self.command.placeholders
 
 

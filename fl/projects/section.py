@@ -27,7 +27,7 @@ class CodeSection:
     """Whether the code needs [the network](confinement.md#the-network) at the sites. Each owner must grant it."""
 
     @property
-    def _needs_work_directory(self) -> bool:
+    def needs_work_directory(self) -> bool:
         return bool(self.work_directory)
 
     def __post_init__(self) -> None:

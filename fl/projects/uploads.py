@@ -116,16 +116,16 @@ def load(journal: Path) -> dict[str, bytes]:
     return files
 
 
-def _file_digests(encoded: Mapping[str, str]) -> dict[str, str]:
+def file_digests(encoded: Mapping[str, str]) -> dict[str, str]:
     """Replace each encoded file with its SHA-256, unless it already is one."""
     files = decode({name: text for name, text in encoded.items() if not text.startswith("sha256:")})
     return {**encoded, **{name: f"sha256:{hashlib.sha256(content).hexdigest()}" for name, content in files.items()}}
 
 
-def _with_code_digests(definition: str) -> dict[str, Any]:
+def with_code_digests(definition: str) -> dict[str, Any]:
     """Parse a pipeline's stored definition, with digests in place of its ``code``, which the centre never returns."""
     tables: dict[str, Any] = json.loads(definition)
-    return tables | ({"code": _file_digests(tables["code"])} if "code" in tables else {})
+    return tables | ({"code": file_digests(tables["code"])} if "code" in tables else {})
 
 
 def _serialised(files: Mapping[str, bytes]) -> bytes:

@@ -31,11 +31,11 @@ class State(enum.StrEnum):
 class ReportsActivity(Protocol):
     """A transport that knows the states of its requests."""
 
-    def _states(self, sites: Collection[str]) -> Mapping[str, State]:
+    def states(self, sites: Collection[str]) -> Mapping[str, State]:
         """Return the state of the latest request to each of these sites. A site that is missing is silent."""
         ...
 
-    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+    def withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
         """Cancel the unanswered requests of these sites: all, or those that a later one followed this long ago."""
         ...
 
@@ -44,6 +44,6 @@ class ReportsActivity(Protocol):
 class OverlapsRequests(Protocol):
     """A transport in real time, at which some sites can work on a later request than others."""
 
-    def _keep_open(self, request: Request | None) -> None:
+    def keep_open(self, request: Request | None) -> None:
         """Continue to resend the lost messages of this request, also after another one has been sent."""
         ...

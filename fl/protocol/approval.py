@@ -11,10 +11,10 @@ PENDING = "waiting for the owner's approval"
 DECIDED = "the owner has decided on the study"
 """The reason with which a journal records the end of such a wait."""
 
-_UNDECLARED = "undeclared selection of rows"
+UNDECLARED = "undeclared selection of rows"
 """Starts the part of a reason that names the run file's keys."""
 
-_REVEALS = "the difference from an earlier run would reveal"
+REVEALS = "the difference from an earlier run would reveal"
 """Starts the part of a reason that names the exposed sites."""
 
 UNMASKED_RESULTS = "the site's own results would leave it unmasked"

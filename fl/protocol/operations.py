@@ -20,7 +20,7 @@ from fl.secagg.clipping_flags import MAX_CLIP
 EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effort", "privacy"
 PERSONALISE, PERSONALISED = "personalise", "personalised"
 BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "question", "numbers", "known"
-VARIABLES, METHOD, _BUFFERS, _PROTECTS = "variables", "method", "buffers", "protects"
+VARIABLES, METHOD, BUFFERS, _PROTECTS = "variables", "method", "buffers", "protects"
 INTEGERS = "integers"
 """In the report of an initial model: the names of its integer and Boolean buffers."""
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
@@ -49,13 +49,13 @@ MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 _SCORE_EDGES = "score_edges"
 _ONLY_WEIGHT = "only_weight"
 _ONLY_NUMBER = "only_number"
-_TRAIN_BASELINE = "train_baseline"
-_COMPARE_BASELINE = "compare_baseline"
+TRAIN_BASELINE = "train_baseline"
+COMPARE_BASELINE = "compare_baseline"
 
-_INTERVALS = "intervals"
-_DIFFERENCES = "baseline differences"
-_PLACEMENTS = "corrected auroc"
-_INTERVAL_QUERIES = (_INTERVALS, _DIFFERENCES, _PLACEMENTS)
+INTERVALS = "intervals"
+DIFFERENCES = "baseline differences"
+PLACEMENTS = "corrected auroc"
+INTERVAL_QUERIES = (INTERVALS, DIFFERENCES, PLACEMENTS)
 """The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
 asks why the site would refuse them."""
 
@@ -112,7 +112,7 @@ class Initialise(Operation):
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:
-        options = {BASE: not self.send_frozen, _BUFFERS: self.list_buffers, _PROTECTS: self.protects}
+        options = {BASE: not self.send_frozen, BUFFERS: self.list_buffers, _PROTECTS: self.protects}
         return {key: value for key, value in options.items() if value}
 
 
@@ -289,7 +289,7 @@ class Personalise(Operation):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _TrainBaseline(Personalise):
+class TrainBaseline(Personalise):
     """Train the site's own model from the initial one, and store it. The request's seed is that of the run."""
 
     settings: Mapping[str, Any]
@@ -303,11 +303,11 @@ class _TrainBaseline(Personalise):
 
     def options(self) -> dict[str, Any]:
         fields = {"settings": self.settings, "through": self.through, "schedule_rounds": self.schedule_rounds}
-        return {_TRAIN_BASELINE: fields}
+        return {TRAIN_BASELINE: fields}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _CompareBaseline(Personalise):
+class CompareBaseline(Personalise):
     """Compare the final global model with the site's own, and store the comparison for the owner."""
 
     rounds: int
@@ -321,10 +321,10 @@ class _CompareBaseline(Personalise):
 
     def options(self) -> dict[str, Any]:
         fields = {"main_metric": self.main_metric, "directions": self.directions, "is_selected": self.is_selected}
-        return {_COMPARE_BASELINE: {"rounds": self.rounds, **fields}}
+        return {COMPARE_BASELINE: {"rounds": self.rounds, **fields}}
 
 
-_BASELINE_OPERATIONS = (_TrainBaseline, _CompareBaseline)
+BASELINE_OPERATIONS = (TrainBaseline, CompareBaseline)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -363,7 +363,7 @@ class Ping(Operation):
 
     def options(self) -> dict[str, Any]:
         flags = {KNOWN: True, MAX_CLIP: self.with_max_clip, requirements.REPORT_KEY: self.with_requirements}
-        flags[_INTERVALS] = self.with_intervals
+        flags[INTERVALS] = self.with_intervals
         return {key: True for key, is_set in flags.items() if is_set}
 
 
@@ -412,17 +412,17 @@ def operation_of(request: Request) -> Operation:
             return RunQuery(query=options[QUESTION])
         case "measure" if PERSONALISE in options:
             return Personalise(class_weights=tuple(options[PERSONALISE]))
-        case "measure" if _TRAIN_BASELINE in options:
-            return load(_TrainBaseline, options[_TRAIN_BASELINE], table=_TRAIN_BASELINE)
-        case "measure" if _COMPARE_BASELINE in options:
-            return load(_CompareBaseline, options[_COMPARE_BASELINE], table=_COMPARE_BASELINE)
+        case "measure" if TRAIN_BASELINE in options:
+            return load(TrainBaseline, options[TRAIN_BASELINE], table=TRAIN_BASELINE)
+        case "measure" if COMPARE_BASELINE in options:
+            return load(CompareBaseline, options[COMPARE_BASELINE], table=COMPARE_BASELINE)
         case "measure" if PERSONALISED in options:
             return EvaluatePersonalised(score_edges=options.get(_SCORE_EDGES))
         case "measure" if options.get(KNOWN):
             return Ping(
                 with_max_clip=MAX_CLIP in options,
                 with_requirements=requirements.REPORT_KEY in options,
-                with_intervals=_INTERVALS in options,
+                with_intervals=INTERVALS in options,
             )
         case "measure":
             return CheckData(with_counts=bool(options.get(NUMBERS)))
@@ -432,7 +432,7 @@ def operation_of(request: Request) -> Operation:
             return FetchBase(entry=options[FROZEN])
         case "initialise":
             protects = str(options.get(_PROTECTS, ""))
-            return Initialise(send_frozen=BASE not in options, list_buffers=_BUFFERS in options, protects=protects)
+            return Initialise(send_frozen=BASE not in options, list_buffers=BUFFERS in options, protects=protects)
         case "evaluate":
             return Evaluate(score_edges=options.get(_SCORE_EDGES))
         case "train" | "secagg":
@@ -448,9 +448,9 @@ def operation_of(request: Request) -> Operation:
     raise ConfigError(f"unknown request {request.phase!r:.40}", hint="upgrade fedfleet at this site", public=True)
 
 
-def _is_interval_query(operation: Operation) -> bool:
+def is_interval_query(operation: Operation) -> bool:
     """Whether an operation asks for sums that need the owner's ``data.intervals``."""
-    return isinstance(operation, RunQuery) and operation.query.get("kind") in _INTERVAL_QUERIES
+    return isinstance(operation, RunQuery) and operation.query.get("kind") in INTERVAL_QUERIES
 
 
 def privacy_terms(request: Request) -> Mapping[str, Any] | None:

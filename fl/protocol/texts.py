@@ -8,13 +8,13 @@ from collections.abc import Iterable
 from fl.disclosure import without_row_numbers
 from fl.protocol.port import Reply
 
-_PROBLEMS = ("unreadable", "refused")
+PROBLEMS = ("unreadable", "refused")
 """The lists of problems in the report of a data check."""
 
 
 def texts_of(reply: Reply) -> list[str]:
     """Return the texts of a reply, each once."""
-    problems = [text for key in _PROBLEMS for text in reply.report.get(key, ())]
+    problems = [text for key in PROBLEMS for text in reply.report.get(key, ())]
     return list(dict.fromkeys([*([reply.failure.reason] if reply.failure else []), *problems, *reply.warnings]))
 
 
@@ -24,7 +24,7 @@ def redacted(reply: Reply) -> Reply:
         reply,
         failure=reply.failure and dataclasses.replace(reply.failure, reason=without_row_numbers(reply.failure.reason)),
         warnings=tuple(_redacted(reply.warnings)),
-        report={key: _redacted(value) if key in _PROBLEMS else value for key, value in reply.report.items()},
+        report={key: _redacted(value) if key in PROBLEMS else value for key, value in reply.report.items()},
     )
 
 

@@ -10,7 +10,7 @@ from fl.arrays import I64, Arrays
 from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
 from fl.metrics.estimates import MIN_UNITS, NO_VARIATION, LocalComparison, Units
-from fl.protocol.operations import _DIFFERENCES
+from fl.protocol.operations import DIFFERENCES
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.intervals import MAX_METRICS, Reader, Writer
@@ -88,7 +88,7 @@ class SiteDifferences(Query):
     """Those of ``metrics`` for which it also sends w times the federated model's value."""
     version: int = 2
 
-    kind: ClassVar[str] = _DIFFERENCES
+    kind: ClassVar[str] = DIFFERENCES
     is_short: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

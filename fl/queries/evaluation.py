@@ -118,7 +118,7 @@ class Evaluation(Query):
         undefined = combining.undefined_ratios(own)
         result: dict[str, Any] = {"rows": rows}
         if self.asked and rows > 0:
-            sums = self._pooled_sums(sum_P)
+            sums = self.pooled_sums(sum_P)
             metrics |= pooled.values(self.asked, sums)
             undefined |= pooled.undefined_causes(self.asked, sums)
             if tables := pooled.tables(self.asked, sums):
@@ -135,7 +135,7 @@ class Evaluation(Query):
             result["undefined"] = result.get("undefined", {}) | causes
         return result
 
-    def _pooled_sums(self, sum_P: I64) -> dict[str, float]:
+    def pooled_sums(self, sum_P: I64) -> dict[str, float]:
         """Return the sums behind the ``asked`` metrics, and those of the task's own."""
         own = _decode(self._own_layout, sum_P[HEAD:])
         ratios = {name: value for name, value in own.items() if name.endswith(("/above", "/below"))}
@@ -161,12 +161,12 @@ def _decode(layout: Layout, numbers: I64) -> dict[str, float]:
     for name, is_count in layout.items():
         end = start + (COUNT_DIGITS if is_count else FLOAT_SUM)
         if total := number_of(numbers[start:end]):
-            sums[name] = total if is_count else _quotient(total, 1 << FLOAT_UNIT, name)
+            sums[name] = total if is_count else quotient(total, 1 << FLOAT_UNIT, name)
         start = end
     return sums
 
 
-def _quotient(total: int, divisor: int, name: str) -> float:
+def quotient(total: int, divisor: int, name: str) -> float:
     try:
         return total / divisor
     except OverflowError as err:

@@ -14,10 +14,10 @@ from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.metrics import pooled, score_bins, unit_influence
 from fl.metrics.unit_influence import Influence
-from fl.protocol.operations import _INTERVALS
+from fl.protocol.operations import INTERVALS
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
-from fl.queries.evaluation import _quotient, evaluate_model
+from fl.queries.evaluation import evaluate_model, quotient
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digit_array, digits_of, fixed_point, number_of
 from fl.queries.observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
 from fl.tasks.base import Site, Task
@@ -54,7 +54,7 @@ class Reader:
         return self._take(COUNT_DIGITS)
 
     def number(self) -> float:
-        return _quotient(self._take(FLOAT_SUM), 1 << FLOAT_UNIT, "a variance")
+        return quotient(self._take(FLOAT_SUM), 1 << FLOAT_UNIT, "a variance")
 
     def _take(self, size: int) -> int:
         digits, self._rest = np.split(self._rest, [size])
@@ -63,7 +63,7 @@ class Reader:
 
 def check_totals(totals: Mapping[str, float]) -> None:
     """Raise a ``ConfigError`` unless a query's pooled sums are finite, and its histograms have counts."""
-    are_counts = all(value >= 0 for name, value in totals.items() if suppression._HISTOGRAM.fullmatch(name))
+    are_counts = all(value >= 0 for name, value in totals.items() if suppression.HISTOGRAM.fullmatch(name))
     if not (are_counts and all(map(math.isfinite, totals.values()))):
         raise ConfigError("the query has invalid pooled sums", public=True)
 
@@ -87,7 +87,7 @@ class SquaredInfluences(Query):
     """The model whose kept influences are subtracted."""
     version: int = 2
 
-    kind: ClassVar[str] = _INTERVALS
+    kind: ClassVar[str] = INTERVALS
 
     def __post_init__(self) -> None:
         check_totals(self.totals)
@@ -183,7 +183,7 @@ def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppressi
     min_cell = suppression.min_cell_of(site)
     sent = suppression.suppress_sums(sums, min_cell, is_masked=site.access.is_masked, people=people)
     withheld: set[str] = set()
-    if not any(map(suppression._HISTOGRAM.fullmatch, sent)):
+    if not any(map(suppression.HISTOGRAM.fullmatch, sent)):
         withheld.update(unit_influence.OF_HISTOGRAMS)
     if not any(map(suppression.CONFUSION.fullmatch, sent)):
         withheld.update(unit_influence.OF_CONFUSION)

@@ -12,7 +12,7 @@ from fl.arrays import I64, Arrays
 from fl.errors import TaskError
 from fl.metrics import example_parts, pooled, score_bins, unit_influence
 from fl.protocol.contributors import Part
-from fl.protocol.operations import _PLACEMENTS
+from fl.protocol.operations import PLACEMENTS
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model
@@ -36,7 +36,7 @@ class MeanPlacements(Query):
     score_edges: dict[str, tuple[float, ...]] | None = None
     """Their bins, unless they are the default ones."""
 
-    kind: ClassVar[str] = _PLACEMENTS
+    kind: ClassVar[str] = PLACEMENTS
 
     def __post_init__(self) -> None:
         check_totals(self.totals)

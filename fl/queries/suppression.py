@@ -27,7 +27,7 @@ from fl.metrics import example_parts, pooled, requested_name, score_bins
 from fl.protocol.tags import Tag, with_tag
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
-from fl.tasks.data.units import _protected_people
+from fl.tasks.data.units import protected_people
 from fl.tasks.interface.site import Site
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ CLASSES = with_tag(
 )
 METRICS = "a metric of classes may therefore omit this site, be named as approximate, or have no value"
 
-CONFUSION, _HISTOGRAM = re.compile(r"(hit|there|said)\d+"), re.compile(r"(of|not)\d+\.\d+")
+CONFUSION, HISTOGRAM = re.compile(r"(hit|there|said)\d+"), re.compile(r"(of|not)\d+\.\d+")
 _MATRIX = re.compile(r"cell\d+")
 """The names of the counts in ``fl.metrics.pooled``."""
 
@@ -148,7 +148,7 @@ def counting_people(task: Task, site: Site | None) -> Iterator[People]:
     with example_parts.collecting(wants_values=False) as examples:
         yield found
     batches = examples.cells
-    people_N = _protected_people(task, site, "evaluation") if batches else None
+    people_N = protected_people(task, site, "evaluation") if batches else None
     if people_N is None or len(people_N) != sum(len(batch["finite"]) for batch in batches):
         return
     if examples.places_N is not None:
@@ -189,7 +189,7 @@ def suppress_sums(
     if pooled.OUTPUTS in sums:
         return {**sums, **_class_counts(sums, min_cell, people.classes)}
     confusion = {name: value for name, value in sums.items() if CONFUSION.fullmatch(name)}
-    scores = {name: value for name, value in sums.items() if _HISTOGRAM.fullmatch(name)}
+    scores = {name: value for name, value in sums.items() if HISTOGRAM.fullmatch(name)}
     matrix = {name: value for name, value in sums.items() if _MATRIX.fullmatch(name)}
     if confusion or scores:
         _warn(min_cell, METRICS)

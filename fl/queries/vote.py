@@ -14,7 +14,7 @@ from fl.config.task_specs import TASKS
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.metrics.diagnostic import TABLE_OF
-from fl.metrics.thresholds import _loss_correction, bounds_of
+from fl.metrics.thresholds import bounds_of, loss_correction
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model
 from fl.tasks.base import Site, Task
@@ -66,7 +66,7 @@ class Vote(Query):
         if not found.num_examples:
             raise TaskError(f"site {site.id} has no examples for evaluation", public=True)
         metrics = dict(found.metrics)
-        if checks_unit and (factor := _loss_correction(metrics, found.num_examples, max_ratio=_MAX_STD_RATIO)) > 1:
+        if checks_unit and (factor := loss_correction(metrics, found.num_examples, max_ratio=_MAX_STD_RATIO)) > 1:
             log.info("target_std is too large for this site's targets, so the loss is relative to their variance")
             metrics["loss"] *= factor
         missed = [

@@ -107,9 +107,9 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         )
     for result in summary.lacking:
         yield Concern(level="warning", what=f"The run lacks {result}", why="Its warnings have the cause")
-    for phrase in undefined_phrases(summary._invalid):
+    for phrase in undefined_phrases(summary.invalid):
         what, _, cause = phrase.partition(": ")
-        yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary._invalid))
+        yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary.invalid))
     for warning in summary.run_warnings:
         yield Concern(level="warning", what="Warning about the run", why=warning)
     for group in summary.data_warnings[:MAX_MESSAGES]:

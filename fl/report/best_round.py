@@ -31,7 +31,7 @@ class BestRound:
         return KEEP_BEST if self.model else "only a Flower app's final model is stored"
 
     @property
-    def _selection_note(self) -> str:
+    def selection_note(self) -> str:
         """Says that the value comes from the data that selected the round."""
         data = "the sites' evaluation sets" if self.where == "sites" else "the centre's data"
         best = f"Round {self.round} has the best {self.metric} on {data}."

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fl.metrics import _declared_directions, direction_of, loss_name, main_metric
+from fl.metrics import declared_directions, direction_of, loss_name, main_metric
 from fl.report.concern import Concern
 from fl.report.formatting import PLACES, labelled, metric, names, plural
 
@@ -110,7 +110,7 @@ def _degradation(
             break
     else:
         return
-    is_higher = direction_of(name, _declared_directions(config)) == "higher"
+    is_higher = direction_of(name, declared_directions(config)) == "higher"
     choose = max if is_higher else min
     last = max(curve)
     number = choose(reversed(curve), key=curve.__getitem__)

@@ -107,7 +107,7 @@ def condition_of(state: str, summary: RunSummary | None, waiting_for: str | None
 def _of_sites_and_metrics(state: str, summary: RunSummary | None) -> Condition:
     if summary and summary.missing_sites and state in ("running", "completed"):
         return Condition(f"{state}_without_sites", f"{state} without {names(summary.missing_sites, MAX_LABEL_NAMES)}")
-    if summary and state == "completed" and (invalid := sorted({*summary.not_finite, *summary._invalid})):
+    if summary and state == "completed" and (invalid := sorted({*summary.not_finite, *summary.invalid})):
         return Condition("completed_with_warnings", f"completed with invalid {names(invalid, MAX_LABEL_NAMES)}")
     if summary and state == "completed" and summary.not_evaluated:
         sites = sorted(site for group in summary.not_evaluated for site in group.sites)

@@ -32,7 +32,7 @@ def render(found: Mapping[str, Any], title: str) -> str:
 
     environment = templates.environment()
     environment.globals["data_format"] = sys.modules[__name__]  # for the macros of result.html
-    shared = templates._page_variables(STYLE, has_script=False)
+    shared = templates.page_variables(STYLE, has_script=False)
     return environment.get_template("data.html").render(shared, found=found, title=title)
 
 
@@ -75,7 +75,7 @@ def value_count_text(column: Mapping[str, Any], label: str, count: int | None) -
     return f"{bound} {count_text(count)}" if bound and count else count_text(count)
 
 
-def _exclusions(found: Mapping[str, Any]) -> list[str]:
+def exclusions(found: Mapping[str, Any]) -> list[str]:
     """Describe what each criterion of ``task.filter`` excluded. Sites that suppress leave out their small counts."""
     bound = "at least " * ("suppressed" in found)
     return [
@@ -140,9 +140,9 @@ def number(value: float | str, spread: float | None = None) -> str:
         return value
     if not value or not math.isfinite(value):
         return f"{value + 0.0:g}"
-    exponent, digits = _exponent(value), 3
+    exponent, digits = decimal_exponent(value), 3
     if spread is not None:
-        digits = max(3, exponent - _exponent(spread) + 3) if 0 < spread < math.inf else 17
+        digits = max(3, exponent - decimal_exponent(spread) + 3) if 0 < spread < math.inf else 17
     shortest = len(repr(abs(float(value))).partition("e")[0].replace(".", "").strip("0"))
     is_scientific = exponent < -4 or exponent >= min(15, max(7, digits + 3))
     digits = min(digits, shortest)
@@ -159,7 +159,7 @@ def _with_time(date: str, days: float, deviation: float) -> str:
     return moment.isoformat(" ", "minutes" if deviation > 0.1 else "seconds" if deviation > 0.001 else "microseconds")
 
 
-def _exponent(value: float) -> int:
+def decimal_exponent(value: float) -> int:
     return math.floor(math.log10(abs(value)))
 
 

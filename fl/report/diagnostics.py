@@ -39,11 +39,11 @@ def panels(tables: Mapping[str, Tables], config: Mapping[str, Any]) -> list[Pane
         size = len(at.confusion_matrix)
         names = listed if isinstance(listed, list | tuple) and len(listed) == size else range(size)
         labels = [" / ".join(map(str, name)) if isinstance(name, list | tuple) else str(name) for name in names]
-        found.append(Panel(place, labels, at.confusion_matrix, _chart(place, at.calibration_curve)))
+        found.append(Panel(place, labels, at.confusion_matrix, chart(place, at.calibration_curve)))
     return found
 
 
-def _chart(place: str, groups: Sequence[RiskGroup]) -> charts.Chart | None:
+def chart(place: str, groups: Sequence[RiskGroup]) -> charts.Chart | None:
     if not groups:
         return None
     predicted = [100 * group.predicted for group in groups]

@@ -34,7 +34,7 @@ from fl.system.json_types import to_json_types
 JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
 
-_PAPER_FORMATS: tuple[Format, ...] = ("svg", "pdf", "txt")
+PAPER_FORMATS: tuple[Format, ...] = ("svg", "pdf", "txt")
 """The formats that only an analysis, or a run with intervals, has."""
 
 _Files = dict[Format, list[tuple[str, Callable[[Any], str | bytes]]]]
@@ -71,7 +71,7 @@ def write_files(
     }
     if facts.kind.has_estimates:
         files = _analysis_files(facts.result) if facts.result else {}
-        makers |= {name: files.get(name, []) for name in ("csv", *_PAPER_FORMATS, "png")}
+        makers |= {name: files.get(name, []) for name in ("csv", *PAPER_FORMATS, "png")}
         if not any(makers[name] for name in formats):
             cause = "its result has nothing to write in that format" if facts.result else "it has no result"
             raise ConfigError(
@@ -88,7 +88,7 @@ def write_files(
         if not any(makers.get(name) for name in formats):
             hint = 'a figure needs "auroc" of two classes in evaluation.metrics, or [baseline] without [secagg]'
             raise ConfigError(f"run {facts.run.name} has no figure to write as {formats[0]}", hint=hint)
-        makers = {**{name: [] for name in _PAPER_FORMATS}, **makers}
+        makers = {**{name: [] for name in PAPER_FORMATS}, **makers}
     if unsupported := [name for name in formats if name not in makers]:
         raise ConfigError(
             f"only an analysis, or a run with intervals, has the format {unsupported[0]}",
@@ -206,7 +206,7 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
         endings = dict(zip(result.tables, table_file_names(result.tables), strict=True))
         for key in filter(result.tables.get, endings):
             add("csv", [prefix, endings[key]], result.to_csv, key)
-        if name or part.get("labels") or analysis_tables._built_in_rows(part, "characteristics"):
+        if name or part.get("labels") or analysis_tables.built_in_rows(part, "characteristics"):
             for table in analysis_tables.tables(shown, sys.maxsize):
                 if table.name not in ("survival", "exclusions", "levels", "tests"):
                     notes = part["notes"] if table.name == "characteristics" else ()
@@ -241,38 +241,40 @@ def _formatted_csv(table: console.Table, notes: Sequence[str]) -> str:
     return "\ufeff" + table_csv(table.columns, [*rows, *([note, *[""] * len(table.columns[1:])] for note in notes)])
 
 
-def _write_paper(name: str, found: Mapping[str, Any], directory: Path) -> None:
+def write_paper(name: str, found: Mapping[str, Any], directory: Path) -> None:
     """Write all files of an analysis from its result alone."""
-    from fl.report.render.page import _render
+    from fl.report.render.page import render_template
 
-    _write_folder(_render("paper_page.html", name=name, found=found), _analysis_files(found), directory)
+    _write_folder(render_template("paper_page.html", name=name, found=found), _analysis_files(found), directory)
 
 
-def _write_evidence(name: str, summary: RunSummary, directory: Path) -> None:
+def write_evidence(name: str, summary: RunSummary, directory: Path) -> None:
     """Write all files of a training run's evidence from its summary alone."""
-    from fl.report.render.page import _render
+    from fl.report.render.page import render_template
 
-    _write_folder(_render("evidence_page.html", name=name, summary=summary), _evidence_files(summary), directory)
+    _write_folder(
+        render_template("evidence_page.html", name=name, summary=summary), _evidence_files(summary), directory
+    )
 
 
 def _write_folder(page: str, files: _Files, directory: Path) -> None:
     if "svg" in files:
         drawing.require_matplotlib()
-    _make_directory(directory)
+    make_directory(directory)
     write_atomic(directory / "report.html", page)
     for kind, makers in files.items():
         for ending, make in makers:
             write_atomic(directory / f"report{ending}.{kind}", make(None))
 
 
-def _make_directory(directory: Path) -> None:
+def make_directory(directory: Path) -> None:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as err:
         raise ConfigError(f"cannot create {directory}: {err.strerror}", hint="choose another --out") from err
 
 
-def _relabelled(found: Mapping[str, Any], file: Path) -> dict[str, Any]:
+def relabelled(found: Mapping[str, Any], file: Path) -> dict[str, Any]:
     """Return a result with the ``[labels]`` of a file, which may be a whole run file, in place of its own."""
     if not isinstance(table := read_toml(file).get("labels"), dict):
         raise ConfigError(f"{file} has no [labels] table", hint='add [labels] with columns = { age = "Age" }')

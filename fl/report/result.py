@@ -117,7 +117,7 @@ def margins(result: Mapping[str, Any]) -> dict[str, float]:
     return {name: 1.96 * noise for name, noise in result.get("noise", {}).items()}
 
 
-def _margin_notes(found: Mapping[str, Any]) -> list[str]:
+def margin_notes(found: Mapping[str, Any]) -> list[str]:
     """Say what each ± of an evaluation covers."""
     names = sorted({name for result in found["models"] for name, margin in margins(result).items() if margin})
     if not names:
@@ -125,7 +125,7 @@ def _margin_notes(found: Mapping[str, Any]) -> list[str]:
     return [f"± of {', '.join(names)} is a 95 % interval for the privacy noise only, without sampling error"]
 
 
-def _intervals_of(found: Mapping[str, Any]) -> Intervals | None:
+def intervals_of(found: Mapping[str, Any]) -> Intervals | None:
     """Return an evaluation's intervals; ``None`` unless they were asked for."""
     return load(Intervals, found["intervals"]) if "intervals" in found else None
 

@@ -123,7 +123,7 @@ class RunSummary:
                 del found[key]
         return found
 
-    def _other_tables(self) -> Mapping[str, Tables]:
+    def other_tables(self) -> Mapping[str, Tables]:
         """Return ``tables`` without the calibration curve that ``evidence`` has too."""
         if not (self.evidence and self.evidence.calibration_curve and "sites" in self.tables):
             return self.tables
@@ -172,7 +172,7 @@ class RunSummary:
         lines += [f"not evaluated at {group}" for group in self.not_evaluated]
         return lines
 
-    def _site_warnings(self) -> list[str]:
+    def site_warnings(self) -> list[str]:
         """Return every warning from or about sites, for the ``warnings`` of a result in Python."""
         lines = [str(group) for group in self.data_warnings]
         lines += self._all_failures()
@@ -186,7 +186,7 @@ class RunSummary:
         return [*self.run_warnings, *data, *self.failure_lines()]
 
     @property
-    def _invalid(self) -> dict[str, str]:
+    def invalid(self) -> dict[str, str]:
         """The undefined metrics, except those that the owners' ``data.min_cell`` withholds, which are warnings."""
         return {name: cause for name, cause in self.undefined.items() if cause not in WITHHELD_CAUSES}
 
@@ -197,13 +197,13 @@ class RunSummary:
             RunError: If a metric is not finite, or is undefined.
         """
         console.check_finite(run, [name for name in not_finite if name not in self.undefined], as_json=as_json)
-        if self._invalid and as_json:
+        if self.invalid and as_json:
             import typer
 
             raise typer.Exit(RunError.exit_status)
-        if self._invalid:
-            phrases = "; ".join(formatting.undefined_phrases(self._invalid))
-            raise RunError(f"run {run} completed all rounds, but {phrases}", hint=undefined_hint(self._invalid))
+        if self.invalid:
+            phrases = "; ".join(formatting.undefined_phrases(self.invalid))
+            raise RunError(f"run {run} completed all rounds, but {phrases}", hint=undefined_hint(self.invalid))
 
 
 class NewWarnings:

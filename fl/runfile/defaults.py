@@ -98,8 +98,8 @@ def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]
         resolved["privacy"] = {**privacy, "metric_limits": privacy_defaults.renamed_limits(limits)}
     config = field_values(load(resolved))
     present = {key for name, table in resolved.items() for key, _ in dotted_keys(name, table)}
-    if privacy_defaults._takes_single_steps(config):
-        privacy_defaults._check_complete(config["strategy"]["name"], present)
+    if privacy_defaults.takes_single_steps(config):
+        privacy_defaults.check_complete(config["strategy"]["name"], present)
     for key, value in selected(config, present).items():
         name, _, option = key.partition(".")
         table = resolved.get(name, {})

@@ -72,12 +72,12 @@ def renamed_limits(limits: Mapping[str, float]) -> dict[str, float]:
     return {CLIPPED_LOSS if name == "loss" else name: limit for name, limit in limits.items()}
 
 
-def _takes_single_steps(config: Mapping[str, Any]) -> bool:
+def takes_single_steps(config: Mapping[str, Any]) -> bool:
     """Whether each round of a run is one private full-batch step."""
     return config["privacy"] is not None and config["privacy"].protects != "site" and kind_of(config).has_rounds
 
 
-def _check_complete(strategy: str, present: Collection[str]) -> None:
+def check_complete(strategy: str, present: Collection[str]) -> None:
     """Refuse a resolved file that has neither the tuned defaults nor its own value for each of them."""
     missing = [key for key in ("strategy.name", "training.learning_rate", "privacy.clip") if key not in present]
     if not missing:
@@ -97,7 +97,7 @@ def _check_complete(strategy: str, present: Collection[str]) -> None:
     )
 
 
-def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) -> str | None:
+def describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) -> str | None:
     """Name the defaults that ``[privacy]`` selected, given a loaded run file and the dotted keys that its file has."""
     privacy = resolved.get("privacy")
     if written is None or not privacy or privacy["protects"] == "site" or not kind_of(resolved).has_rounds:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.config import DOCUMENTED_KEYS, _keys_of, key_matching
+from fl.config import DOCUMENTED_KEYS, key_matching, keys_of
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.runfile.marked_defaults import without_unwritten_deadline
@@ -42,7 +42,7 @@ def own_keys(cls: type, tables: Mapping[str, Any], settings: Mapping[str, Any] |
     """Return the keys to respell in a run file, and in the overrides or sweep axes that may replace its task."""
     chosen = (settings or {}).get("task.name") or (settings or {}).get("task") or tables.get("task")
     names = [it.get("name") if isinstance(it, Mapping) else it for it in (chosen if type(chosen) is list else [chosen])]
-    return {**_keys_of(cls), **(_TASK_KEYS if all(str(name) in registry.BUILT_IN for name in names) else {})}
+    return {**keys_of(cls), **(_TASK_KEYS if all(str(name) in registry.BUILT_IN for name in names) else {})}
 
 
 def respelled(cls: type, tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -76,13 +76,13 @@ def suggested_keys(cls: type, tables: Mapping[str, Any]) -> list[str]:
 
     names = {key: str(table.get("name")) for key, table in tables.items() if isinstance(table, Mapping)}
     task, strategy = names.get("task", ""), names["strategy"] if names.get("strategy") in STRATEGIES else "fedavg"
-    options = _keys_of(registry._import(registry.BUILT_IN[task]), "task") if task in registry.BUILT_IN else ()
+    options = keys_of(registry.import_class(registry.BUILT_IN[task]), "task") if task in registry.BUILT_IN else ()
     return [
         "version",
         *own_keys(cls, {}),
         *key_matching.SYNONYMS,
         *options,
-        *_keys_of(STRATEGIES[strategy], "strategy"),
+        *keys_of(STRATEGIES[strategy], "strategy"),
     ]
 
 

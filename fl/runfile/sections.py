@@ -165,7 +165,7 @@ class RoundConfig:
         for site in self.sites:
             check_site_name(site)
 
-    def _min_sites(self, online: int) -> int:
+    def min_sites(self, online: int) -> int:
         """Return how many sites a round needs while this many are online: ``min_online``, and enough for the quorum."""
         target_size = share_or_count(self.cohort, max(online, self.min_online))
         return max(self.min_online, share_or_count(self.quorum, target_size))

@@ -380,7 +380,7 @@ class AggregatorSession:
             model=self._model,
             agreements=self._agreements,
             role="server",
-            result=vector_digest(mean_P, algorithm=self.config._algorithm),
+            result=vector_digest(mean_P, algorithm=self.config.algorithm),
         )
         dropped = tuple(sorted(set(cohort.sites) - set(self._survivors)))
         self._result = RoundSum(

@@ -185,7 +185,7 @@ class Attempt:
             raise ModelMismatchError(
                 "the global model's layout differs from the one in the configuration", code="layout_differs"
             )
-        model_digest = model.digest_with(config._algorithm) if model.digest_with else model.digest
+        model_digest = model.digest_with(config.algorithm) if model.digest_with else model.digest
         if model_digest != request.model:
             raise ModelMismatchError(
                 "the global model's digest differs from the one that the centre announced", code="digest_differs"
@@ -207,10 +207,10 @@ class Attempt:
         chunks = masker.chunks(update)
         masked: Vector | VectorFile
         if model.write_vector:
-            masked = model.write_vector(chunks, config._algorithm)
+            masked = model.write_vector(chunks, config.algorithm)
         else:
             masked = gather((chunk.data for chunk in chunks), config.length, config.ring.dtype, None)
-        digest = vector_digest(masked, algorithm=config._algorithm)
+        digest = vector_digest(masked, algorithm=config.algorithm)
         message = MaskedInput(site=site, digest=digest, side=masker.side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
         )

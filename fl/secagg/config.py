@@ -17,7 +17,7 @@ from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H
 from fl.secagg.errors import MessageError
 from fl.secagg.parameters import MIN_SITES, Thresholds, thresholds
-from fl.secagg.profiles import _WIDE_BYTES, _WIDE_CLIP, AES_SUITE, SUITES, Profile, profile_named
+from fl.secagg.profiles import AES_SUITE, SUITES, WIDE_BYTES, WIDE_CLIP, Profile, profile_named
 
 MAX_BYTES = 4 << 20
 MAX_METRICS = 1 << 17
@@ -126,11 +126,9 @@ class RoundConfig:
         if self.terms and (self.weight_cap or self.l2_clip or self.ring.ring_bits != 32):
             raise ConfigError("a private sum needs a 32-bit ring, and allows neither weights nor an l2_clip")
         if self.wide is not None:
-            allowed = {index for index, clip in enumerate(self.clips) if clip == _WIDE_CLIP}
+            allowed = {index for index, clip in enumerate(self.clips) if clip == WIDE_CLIP}
             if self.terms or not self.wide or list(self.wide) != sorted(allowed.intersection(self.wide)):
-                raise ConfigError(
-                    f"wide must list tensors with the range {_WIDE_CLIP:g} in order, and excludes privacy"
-                )
+                raise ConfigError(f"wide must list tensors with the range {WIDE_CLIP:g} in order, and excludes privacy")
         if self.strict is not None and not (self.strict and set(self.strict) <= set(range(len(self.sizes)))):
             raise ConfigError("strict must list positions of tensors")
         if self.terms and self.may_be_declined:
@@ -148,7 +146,7 @@ class RoundConfig:
         return bool(self.strict or self.strict_cap)
 
     @property
-    def _algorithm(self) -> Literal["sha256", "blake3"]:
+    def algorithm(self) -> Literal["sha256", "blake3"]:
         return self.digest or "sha256"
 
     @property
@@ -159,15 +157,15 @@ class RoundConfig:
     @property
     def length(self) -> int:
         """Elements of a masked vector: parameters and trailer, then the words of any wide elements."""
-        return self.narrow_length + self._wide_elements * _WIDE_BYTES // self.ring.dtype.itemsize
+        return self.narrow_length + self.wide_elements * WIDE_BYTES // self.ring.dtype.itemsize
 
     @property
     def narrow_length(self) -> int:
         """Elements of a masked vector up to the end of its trailer."""
-        return self.parameters - self._wide_elements + bool(self.wide) + self.ring.trailer
+        return self.parameters - self.wide_elements + bool(self.wide) + self.ring.trailer
 
     @property
-    def _wide_elements(self) -> int:
+    def wide_elements(self) -> int:
         return sum(self.sizes[index] for index in self.wide or ())
 
     def thresholds(self, n: int) -> Thresholds:

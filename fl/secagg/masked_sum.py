@@ -108,7 +108,7 @@ class MaskedSum:
         else:
             received = gather(vector, length, dtype, self._buffer)
             self._buffer = None if received is vector else received
-        if vector_digest(received, algorithm=self._config._algorithm) != digest:
+        if vector_digest(received, algorithm=self._config.algorithm) != digest:
             raise VectorError(f"the masked vector of {site} is not the one that it signed", code="vector_differs")
 
         if self.vector is None:
@@ -159,7 +159,7 @@ class MaskedSum:
         if not isinstance(quantise, Quantise):
             return at_server(steps, sum_V, weight)
         out = sum_V.view(np.float32) if sum_V.itemsize == 4 else np.empty(config.parameters + 1, np.float32)
-        narrow = quantise._decode(sum_V, weight, out[: sum(quantise.sizes_T)])
+        narrow = quantise.decode(sum_V, weight, out[: sum(quantise.sizes_T)])
         if self.wide_W is None:
             return narrow
         return wide_encoding.join(config, narrow, self.wide_W.astype(np.float32), out)

@@ -19,7 +19,7 @@ from fl.secagg import clipping_flags, wide_encoding
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import RangeError, UpdateError, WeightError
 from fl.secagg.keystream import Stream, add_streams
-from fl.secagg.profiles import _WIDE_CLIP, Vector
+from fl.secagg.profiles import WIDE_CLIP, Vector
 from fl.secagg.quantise import masked_form
 from fl.secagg.shamir import Random
 from fl.secagg.sidevector import encode_side, words_of
@@ -76,7 +76,7 @@ class Masker:
         if config.wide:
             wide = wide_encoding.encode(config, wide_W, sent.weight, self.random, values_W).copy()
         # Only after the whole pass, so that the reply's time does not show which element is too large.
-        if config.strict and (sent.clipped or (np.abs(wide_W) > _WIDE_CLIP).any()):
+        if config.strict and (sent.clipped or (np.abs(wide_W) > WIDE_CLIP).any()):
             _check_ranges(config, update, parts)
         side = encode_side(
             config.metrics,

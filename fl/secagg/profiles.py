@@ -28,7 +28,7 @@ SUITES = (AES_SUITE, CHACHA_SUITE)
 MAX_SITES = 4096
 """Largest cohort. Every site deals shares to every other, so key traffic grows quadratically."""
 
-_WIDE_BYTES, _WIDE_CLIP = 12, 2.0**40
+WIDE_BYTES, WIDE_CLIP = 12, 2.0**40
 """The size and the range of an element in the wide encoding, in every profile."""
 
 

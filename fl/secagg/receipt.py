@@ -102,7 +102,7 @@ class Findings:
             "cohort": list(self.cohort),
             "survivors": list(self.survivors),
             "agreed": list(self.agreed),
-            "algorithm": self.config._algorithm,
+            "algorithm": self.config.algorithm,
             "model": self.model.hex(),
             "result": self.result.hex() if self.result else None,
             "privacy": to_dict(self.config.terms) if self.config.terms else None,

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from fl.secagg.errors import VectorError
 from fl.secagg.profiles import Vector
 from fl.secagg.vector_file import VectorFile
-from fl.system.files.digests import Algorithm, _content_digest
+from fl.system.files.digests import Algorithm, content_digest
 from fl.system.files.hashes import raw_digest
 
 Pieces = npt.NDArray[Any] | Iterable[bytes | memoryview]
@@ -26,7 +26,7 @@ def vector_digest(vector: npt.NDArray[Any] | VectorFile, *, algorithm: Algorithm
     if isinstance(vector, VectorFile):
         return raw_digest(vector.digest_with(algorithm))
     little = np.ascontiguousarray(vector, dtype=vector.dtype.newbyteorder("<"))
-    return raw_digest(_content_digest(little.reshape(-1).view(np.uint8).data, algorithm))
+    return raw_digest(content_digest(little.reshape(-1).view(np.uint8).data, algorithm))
 
 
 def gather(pieces: Pieces, length: int, dtype: np.dtype[Any], buffer: Vector | None) -> Vector:

@@ -20,7 +20,7 @@ from fl.arrays import F32, F64
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UpdateError
 from fl.secagg.keystream import Stream, add_streams, keystream
-from fl.secagg.profiles import _WIDE_BYTES, _WIDE_CLIP, Vector
+from fl.secagg.profiles import WIDE_BYTES, WIDE_CLIP, Vector
 from fl.secagg.shamir import Random
 from fl.secagg.sidevector import U64
 from fl.secagg.vector_file import CHUNK_BYTES, VectorFile, read_into
@@ -60,7 +60,7 @@ def narrow_update(config: RoundConfig, update: LocalUpdate, parts: Sequence[F32]
     if not config.wide:
         return update
     keep = update.keep_error
-    no_error_W = np.zeros(config._wide_elements, np.float32)
+    no_error_W = np.zeros(config.wide_elements, np.float32)
     return dataclasses.replace(
         update,
         vector_P=np.concatenate(parts),
@@ -97,14 +97,14 @@ def encode(config: RoundConfig, wide_W: F64, weight: float, random: Random, valu
         raise UpdateError(
             "the update contains NaN or infinity", hint="lower training.learning_rate, or check the site's data"
         )
-    offset, clipped_W = _offset(config), np.clip(wide_W, -_WIDE_CLIP, _WIDE_CLIP)
-    scale = np.float64(weight * offset / _WIDE_CLIP)
+    offset, clipped_W = _offset(config), np.clip(wide_W, -WIDE_CLIP, WIDE_CLIP)
+    scale = np.float64(weight * offset / WIDE_CLIP)
     values = map(round, (clipped_W.astype(np.float64) * scale).tolist())
     size_W = np.minimum(np.abs(clipped_W), np.inf if values_W is None else np.abs(values_W)).astype(np.float32)
     radii = map(int, (np.spacing(size_W).astype(np.float64) * scale / 2).tolist())
     fields = (
-        min(max(offset + value + noise % (2 * radius + 1) - radius, 0), 2 * offset).to_bytes(_WIDE_BYTES, "little")
-        for value, radius, noise in zip(values, radii, _fields(random(_WIDE_BYTES * wide_W.size)), strict=True)
+        min(max(offset + value + noise % (2 * radius + 1) - radius, 0), 2 * offset).to_bytes(WIDE_BYTES, "little")
+        for value, radius, noise in zip(values, radii, _fields(random(WIDE_BYTES * wide_W.size)), strict=True)
     )
     return np.frombuffer(b"".join(fields), config.ring.dtype)
 
@@ -113,7 +113,7 @@ def decode(config: RoundConfig, sum_V: Vector, count: int, weight: float) -> F64
     """Return the weighted mean of the wide elements from the unmasked sum of ``count`` sites."""
     offset = _offset(config)
     totals = [float(field - count * offset) for field in _fields(sum_V[config.narrow_length :].tobytes())]
-    return np.array(totals) * (_WIDE_CLIP / offset) / weight
+    return np.array(totals) * (WIDE_CLIP / offset) / weight
 
 
 def add(config: RoundConfig, sum_V: Vector, vector_V: Vector) -> None:
@@ -166,9 +166,9 @@ def _add_integer(wide: Vector, addend: int) -> None:
 
 
 def _offset(config: RoundConfig) -> int:
-    """Return the integer that represents ``_WIDE_CLIP`` at weight 1."""
-    return 1 << (8 * _WIDE_BYTES - 1 - config.n_max.bit_length())
+    """Return the integer that represents ``WIDE_CLIP`` at weight 1."""
+    return 1 << (8 * WIDE_BYTES - 1 - config.n_max.bit_length())
 
 
 def _fields(data: bytes) -> list[int]:
-    return [int.from_bytes(data[start : start + _WIDE_BYTES], "little") for start in range(0, len(data), _WIDE_BYTES)]
+    return [int.from_bytes(data[start : start + WIDE_BYTES], "little") for start in range(0, len(data), WIDE_BYTES)]

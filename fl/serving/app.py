@@ -61,8 +61,8 @@ class Api:
         problems: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._repository, self._engine, self._max_body_bytes = repository, engine, max_body_bytes
-        self._tokens: Tokens = {token.encode(): UNNAMED} if token else {}
-        self._status_tokens: Tokens = {status_token.encode(): UNNAMED} if status_token else {}
+        self.tokens: Tokens = {token.encode(): UNNAMED} if token else {}
+        self.status_tokens: Tokens = {status_token.encode(): UNNAMED} if status_token else {}
         self._access_log, self._problems = access_log, problems
         self._metrics = Metrics(repository, engine, problems=problems)
         self._buffered_bytes = 0
@@ -78,7 +78,7 @@ class Api:
                 response = await self._infer(InferenceJob(route[1], route[2]), exchange, access)
             else:
                 if path not in _HEALTH:
-                    access.token = authorise(exchange.headers, self._tokens)
+                    access.token = authorise(exchange.headers, self.tokens)
                 response = self._get(scope, route)
         except RequestError as err:
             response = Response.of({"error": err.message}, err.code)
@@ -97,7 +97,7 @@ class Api:
             exchange.check()
             _check_get(scope)
             if scope["path"] == status.PATH:
-                authorise(exchange.headers, self._status_tokens)
+                authorise(exchange.headers, self.status_tokens)
                 problems = tuple(filter(None, self._problems().values()))
                 response = Response(
                     dataclasses.replace(self._repository.status(), problems=problems).to_json().encode()
@@ -149,7 +149,7 @@ class Api:
     async def _infer(self, job: InferenceJob, exchange: _Exchange, access: Access) -> Response:
         began_s, headers = time.perf_counter(), exchange.headers
         try:
-            access.token = authorise(headers, self._tokens)
+            access.token = authorise(headers, self.tokens)
             self._repository.model(job.name)
             if headers.get(b"content-encoding", b"identity").lower() != b"identity":
                 raise RequestError("compressed requests are not supported", 415)

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl.predict.manifest import Input, Manifest, _fits
+from fl.predict.manifest import Input, Manifest, fits
 from fl.system.text import counted
 
 MAX_JSON_VALUES = 1_000_000
@@ -96,7 +96,7 @@ class Schema:
         self._classes = manifest.classes
         self._has_media = any(spec.kind in ("image", "text") for spec in manifest.inputs)
         self._has_tensor_outputs = bool(manifest.outputs)
-        self._outputs = {it.name: (_DATATYPES[np.dtype(it.dtype)], [-1, *it.shape]) for it in manifest._graph_outputs}
+        self._outputs = {it.name: (_DATATYPES[np.dtype(it.dtype)], [-1, *it.shape]) for it in manifest.graph_outputs}
         if manifest.classes:
             types = {type(name) for name in manifest.classes}
             is_numeric = types == {bool} or types <= {int, float}
@@ -281,7 +281,7 @@ def _shape(tensor: dict[str, Any], spec: Input, max_rows: int) -> list[int]:
         raise _invalid(spec, "needs a numeric datatype")
     if spec.kind in ("image", "text") and datatype != "BYTES":
         raise _invalid(spec, f"needs the datatype BYTES, with one {'text' if spec.kind == 'text' else 'file'} per row")
-    if not _fits(shape[1:], expected) and (expected or shape[1:] != [1]):
+    if not fits(shape[1:], expected) and (expected or shape[1:] != [1]):
         raise _invalid(spec, f"has shape {str(shape)[:80]}, but the model needs {[-1, *expected]}")
     if shape[0] > max_rows:
         raise RequestError(f"input {spec.name!r} has more than {counted(max_rows, 'row')}; split the request", 413)

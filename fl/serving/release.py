@@ -11,7 +11,7 @@ from fl.config.bounds import Positive, Range, Share, check_bounds
 from fl.errors import ConfigError
 
 FORMAT = 1
-_SCHEMA_FORMAT = 2
+SCHEMA_FORMAT = 2
 """Adds ``has_new_schema``. Only such a release has it, so that the signed bytes of all others stay the same."""
 DEFAULT_PROJECT = "default"
 MAX_MODEL_BYTES = 2 * 1024**3
@@ -71,8 +71,8 @@ class Release:
         names.PROJECT.check(self.project, key="project")
         names.MODEL.check(self.alias, key="alias")
         check_bounds(self)
-        if self.has_new_schema is not None and self.format < _SCHEMA_FORMAT:
-            raise ConfigError(f"has_new_schema needs format = {_SCHEMA_FORMAT}")
+        if self.has_new_schema is not None and self.format < SCHEMA_FORMAT:
+            raise ConfigError(f"has_new_schema needs format = {SCHEMA_FORMAT}")
         if not HEX_256.fullmatch(self.digest):
             raise ConfigError(f"digest is {self.digest[:80]!r}, must be a SHA-256 in lower-case hexadecimal")
 

@@ -106,10 +106,10 @@ class ModelServer:
 
         def read_client_tokens() -> None:
             assert settings.token_file
-            api._tokens = read_tokens(settings.token_file)
+            api.tokens = read_tokens(settings.token_file)
 
         if settings.status_token_file:
-            api._status_tokens = read_tokens(settings.status_token_file)
+            api.status_tokens = read_tokens(settings.status_token_file)
         if settings.token_file:
             self._watched.append(WatchedFiles("tokens", settings.token_file, apply=read_client_tokens))
         if not (settings.tls_cert and settings.tls_key):

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from fl.config import load, to_dict
 from fl.config.names import printable
 from fl.errors import ConfigError, RefusedError
-from fl.serving.release import _SCHEMA_FORMAT, FORMAT, HEX_256, MAX_NUMBER, Release, SignedRelease
+from fl.serving.release import FORMAT, HEX_256, MAX_NUMBER, SCHEMA_FORMAT, Release, SignedRelease
 
 CONTEXT = b"fedfleet model release v1\0"
 MAX_DOCUMENT_CHARS = 4096
@@ -51,10 +51,10 @@ def parse(signed: SignedRelease) -> Release:
         values = json.loads(signed.document)
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")
-        if values.get("format") not in (FORMAT, _SCHEMA_FORMAT):
+        if values.get("format") not in (FORMAT, SCHEMA_FORMAT):
             raise RefusedError(
                 f"the release has the format {values.get('format')!r:.20}, "
-                f"but this version reads formats {FORMAT} and {_SCHEMA_FORMAT}",
+                f"but this version reads formats {FORMAT} and {SCHEMA_FORMAT}",
                 hint="upgrade fedfleet",
             )
         # An unknown key is refused, because it could be a limit that this version would not enforce.

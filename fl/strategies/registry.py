@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _keys_of, key_matching, load, unknown
+from fl.config import key_matching, keys_of, load, unknown
 from fl.config.key_matching import closest
 from fl.errors import ConfigError
 from fl.projects import plugins
@@ -68,7 +68,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         more = "" if closest(name, STRATEGIES) else "; a custom strategy is written as my_module:MyStrategy"
         raise ConfigError(error.message, hint=f"{error.hint}{more}")
     elsewhere = [key for key in key_matching.SYNONYMS if not key.startswith("strategy.")]
-    with key_matching.suggesting(lambda: [*_keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):
+    with key_matching.suggesting(lambda: [*keys_of(STRATEGIES[name], "strategy"), *elsewhere], {}):
         return load(STRATEGIES[name], options, table="strategy")
 
 

@@ -294,7 +294,7 @@ class Task(abc.ABC):
             inputs: A batch of inputs, on the device.
             targets: A batch of targets, on the device; for the default, class indices, int64, shape ``(N,)``.
         """
-        if _uses_training_step(self, model):
+        if uses_training_step(self, model):
             loss: Tensor = own_loss.step_loss(model, _batch_keys.for_step(self, inputs, targets))
         else:
             loss = own_loss.default_loss(model, inputs, targets)
@@ -321,7 +321,7 @@ class Task(abc.ABC):
             outputs: The model's output for the batch during ``loss``, detached.
             targets: The targets of the same batch.
         """
-        return {name: values.mean().item() for name, values in _default_metrics(self, outputs, targets).items()}
+        return {name: values.mean().item() for name, values in default_metrics(self, outputs, targets).items()}
 
     def record_metrics(self, outputs: Any, targets: Any) -> Mapping[str, Tensor]:
         """Return per-example metrics, which differential privacy clips one by one; by default the accuracy.
@@ -335,7 +335,7 @@ class Task(abc.ABC):
         """
         if type(self).metrics is not Task.metrics:
             return {}
-        return _default_metrics(self, outputs, targets)
+        return default_metrics(self, outputs, targets)
 
     def check_private(self) -> None:  # noqa: B027  # most tasks have nothing to refuse
         """Reject options that make one example's features depend on other examples, which breaks differential privacy.
@@ -546,7 +546,7 @@ class Task(abc.ABC):
         )
 
 
-def _default_metrics(task: Task, outputs: Any, targets: Any) -> dict[str, Tensor]:
+def default_metrics(task: Task, outputs: Any, targets: Any) -> dict[str, Tensor]:
     """Return each example's accuracy if there is one. Only types and shapes decide that, as privacy requires."""
     from torch import Tensor
 
@@ -583,14 +583,14 @@ def has_fit(task: Task) -> bool:
     return overrides(task, "fit") and inspect.ismethod(task.fit) and len(inspect.signature(task.fit).parameters) == 4
 
 
-def _uses_training_step(task: Task, model: nn.Module) -> bool:
+def uses_training_step(task: Task, model: nn.Module) -> bool:
     """Whether a model is a ``LightningModule`` whose steps provide its task's loss."""
     # A module with ``forward`` also works as a plain one, so its task must opt in with ``lightning=True``.
-    has_step = _offers_training_step(task, model)
+    has_step = offers_training_step(task, model)
     return has_step and bool(getattr(task, "_is_lightning", not own_loss.defines(model, "forward")))
 
 
-def _offers_training_step(task: Task, model: nn.Module) -> bool:
+def offers_training_step(task: Task, model: nn.Module) -> bool:
     return own_loss.defines(model, "training_step") and not overrides(task, "loss")
 
 

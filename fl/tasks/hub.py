@@ -149,7 +149,7 @@ def name_of(folder: Path) -> str | None:
     return f"{found[1]}/{found[2]}@{found[3]}" if found else None
 
 
-def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> None:
+def check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> None:
     """Refuse a base model outside the directories that a confined site's owner has declared.
 
     ``data.paths = "any"`` restricts only a base whose weights leave the site.
@@ -167,7 +167,7 @@ def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> Non
 
 
 @contextlib.contextmanager
-def _reading(folder: Path) -> Iterator[None]:
+def reading(folder: Path) -> Iterator[None]:
     """Silence the progress bars and logs of transformers, and turn any loading error into a one-line ``TaskError``."""
     import transformers
 

@@ -85,9 +85,9 @@ class Quantise(Step):
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:
         """Return the weighted mean of the updates from their integer sum, float32, shape ``(P,)``."""
-        return self._decode(sum_P, weight, np.empty(sum(self.sizes_T), np.float32))
+        return self.decode(sum_P, weight, np.empty(sum(self.sizes_T), np.float32))
 
-    def _decode(self, sum_P: Vector, weight: float, mean_P: F32) -> F32:
+    def decode(self, sum_P: Vector, weight: float, mean_P: F32) -> F32:
         """Write the mean to ``mean_P``, which may be the sum's own memory, and return it."""
         signed = _signed(sum_P)
         scaled = np.empty(min(BLOCK, mean_P.size), np.float64)  # the integers have more digits than float32 keeps

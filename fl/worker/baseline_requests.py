@@ -21,7 +21,7 @@ from fl.errors import ConfigError, TaskError
 from fl.metrics import estimates, pooled, score_bins, unit_influence
 from fl.metrics.estimates import LocalComparison, MetricEstimate, Units, Variance, finite
 from fl.metrics.unit_influence import Influence
-from fl.protocol.operations import _CompareBaseline, _TrainBaseline
+from fl.protocol.operations import CompareBaseline, TrainBaseline
 from fl.queries import suppression
 from fl.queries.baseline_comparison import Cells, SiteComparison
 from fl.queries.observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe, read_json, save_json
@@ -51,7 +51,7 @@ _LOCAL = "local"
 """Stands for the digest of the local model."""
 
 
-def train(job: WorkerJob, operation: _TrainBaseline) -> Result:
+def train(job: WorkerJob, operation: TrainBaseline) -> Result:
     """Train the local model up to a round. After the last one, store and evaluate it."""
     section = load(BaselineSection, operation.settings, table="baseline")
     if section.rounds is None or not 1 <= operation.through <= section.rounds <= operation.schedule_rounds:
@@ -64,7 +64,7 @@ def train(job: WorkerJob, operation: _TrainBaseline) -> Result:
     return _unless_private(job, functools.partial(_train, job, operation, section), remember)
 
 
-def compare(job: WorkerJob, operation: _CompareBaseline) -> Result:
+def compare(job: WorkerJob, operation: CompareBaseline) -> Result:
     """Evaluate the federated model, and store its comparison with the local one."""
     stored = SiteComparison(
         model=_digest(job.model), directions=dict(operation.directions), is_selected=operation.is_selected
@@ -98,7 +98,7 @@ def _site(job: WorkerJob) -> Site:
     return dataclasses.replace(job.private.site, state=job.site.state, access=access)
 
 
-def _train(job: WorkerJob, operation: _TrainBaseline, section: BaselineSection) -> int:
+def _train(job: WorkerJob, operation: TrainBaseline, section: BaselineSection) -> int:
     site = _site(job)
     training = section.apply(job.training)
     initial_model = _digest(job.model)
@@ -174,7 +174,7 @@ def _facts(observation: Observation) -> dict[str, Any]:
     }
 
 
-def _compare(job: WorkerJob, operation: _CompareBaseline, stored: SiteComparison) -> int:
+def _compare(job: WorkerJob, operation: CompareBaseline, stored: SiteComparison) -> int:
     site = _site(job)
     _start_afresh(job)
     observation = _observe(job, job.model, site, job.training)

@@ -87,7 +87,7 @@ def _dispatch(job: WorkerJob) -> Result:
     trainer.require(*_needed_features(job))
     match job.operation:
         case operations.Initialise(list_buffers=True):
-            return Result(report={operations._BUFFERS: trainer.buffer_names(job.request.seed)})
+            return Result(report={operations.BUFFERS: trainer.buffer_names(job.request.seed)})
         case operations.Initialise() | operations.FetchBase() as operation:
             return initial_model.send_whole(job, operation, trainer)
         case operations.InitialStep() as operation:
@@ -102,9 +102,9 @@ def _dispatch(job: WorkerJob) -> Result:
             return _count_classes(job, operation, trainer)
         case operations.Evaluate() | operations.EvaluatePersonalised() as operation:
             return _evaluate(job, operation)
-        case operations._TrainBaseline() as operation:
+        case operations.TrainBaseline() as operation:
             return baseline_requests.train(job, operation)
-        case operations._CompareBaseline() as operation:
+        case operations.CompareBaseline() as operation:
             return baseline_requests.compare(job, operation)
         case operations.Personalise() as operation:
             return _personalise(job, operation)
@@ -130,7 +130,7 @@ def _ping(job: WorkerJob, operation: operations.Ping) -> Result:
     if operation.with_max_clip:
         report[MAX_CLIP] = job.policy.secagg.max_clip
     if operation.with_intervals:
-        report[operations._INTERVALS] = request_checks.intervals_refusal(job)
+        report[operations.INTERVALS] = request_checks.intervals_refusal(job)
     return Result(report=report)
 
 

@@ -32,8 +32,8 @@ NAMES: Mapping[type[operations.Operation], str] = {
     operations.Evaluate: "evaluate",
     operations.EvaluatePersonalised: "evaluate personalised model",
     operations.Personalise: "personalise",
-    operations._TrainBaseline: "train local baseline",
-    operations._CompareBaseline: "compare with local baseline",
+    operations.TrainBaseline: "train local baseline",
+    operations.CompareBaseline: "compare with local baseline",
     operations.Train: "train",
     operations.RunQuery: "query",
 }

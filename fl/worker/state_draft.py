@@ -22,7 +22,7 @@ import numpy.typing as npt
 from fl.system.files import sync_directory
 from fl.system.files.file_errors import writing
 from fl.system.handles import open_descriptor
-from fl.system.machine.portable import _descriptor_path
+from fl.system.machine.portable import descriptor_path
 
 LARGE_BYTES = 16 << 20
 """Less than this stays in memory."""
@@ -101,7 +101,7 @@ class Draft:
                 os.fsync(self._descriptor)
             with open_descriptor(path.parent, os.O_RDONLY | os.O_DIRECTORY) as directory:
                 try:  # without a directory's descriptor, Python would not follow that link
-                    os.link(_descriptor_path(self._descriptor), part.name, dst_dir_fd=directory)
+                    os.link(descriptor_path(self._descriptor), part.name, dst_dir_fd=directory)
                 except OSError:
                     return False
             part.replace(path)

@@ -139,7 +139,7 @@ class KeptUpdate(Closing):
         if size_bytes > self._offer.max_bytes:
             data_warnings.log_once("updates are not kept for a repeated attempt: too little disk or scratch space")
             return
-        recording = fingerprints._recording.get()
+        recording = fingerprints.active_recording.get()
         facts = {
             "cohorts": [self._cohort],
             "result": {name: getattr(result, name) for name in _RESULT_FIELDS},
@@ -166,7 +166,7 @@ class KeptUpdate(Closing):
             self._write(inputs, values, facts)
         for message, public in facts["warnings"]:
             data_warnings.warn(message, public=public)
-        if recording := fingerprints._recording.get():
+        if recording := fingerprints.active_recording.get():
             recording.fingerprint = facts["fingerprint"]
         return Result(arrays=values["update"], **facts["result"])
 

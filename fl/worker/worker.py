@@ -32,7 +32,7 @@ from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.contributors import TOKEN
 from fl.protocol.operations import (
-    _BASELINE_OPERATIONS,
+    BASELINE_OPERATIONS,
     CheckData,
     CompareModels,
     CountClasses,
@@ -76,7 +76,7 @@ if TYPE_CHECKING:
     from fl.worker.secagg import SecureSite
     from fl.worker.stored_update import KeptUpdate
 
-_RECORD_FREE_WARNINGS = (data_warnings._NO_ACCURACY, data_warnings.RESTARTS_KEEP, *assigned_gpu.WARNINGS)
+_RECORD_FREE_WARNINGS = (data_warnings.NO_ACCURACY, data_warnings.RESTARTS_KEEP, *assigned_gpu.WARNINGS)
 """These depend on no record, so they leave the site also when the others may not."""
 
 
@@ -356,7 +356,7 @@ class Worker:
         """Log all warnings at the site, and add those to the reply that may leave it."""
         for warning in warnings:
             data_warnings.log_once(f"site {self.site.id}: {warning.message}")
-        if job.private and isinstance(job.operation, _BASELINE_OPERATIONS):
+        if job.private and isinstance(job.operation, BASELINE_OPERATIONS):
             return reply  # any warning would show how far the work got
 
         raised = [warning.public for warning in warnings]

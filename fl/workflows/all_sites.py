@@ -107,7 +107,7 @@ class AllSites:
         sites = self._pending - exchange.not_awaited
         if self._config.kind.has_rounds:
             sites.intersection_update(awaited_sites(exchange, self._config))
-        return sites.difference(exchange._revoked()) if sites else sites
+        return sites.difference(exchange.revoked()) if sites else sites
 
     @property
     def may_lose_sites(self) -> bool:
@@ -256,7 +256,7 @@ class AllSites:
         failed = self._failed(sites).keys()
         if failed & self._exchange.closed().keys() and max_wait.left_s:
             return True
-        return bool(failed) and self._exchange._is_outage(failed)
+        return bool(failed) and self._exchange.is_outage(failed)
 
     def _on_failure(self, sites: Sequence[str], err: TooFewSitesError, num_counted: int) -> None:
         table = self._config.round

@@ -26,9 +26,9 @@ from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
 from fl.analyses import controlled_cells, coverage, exclusions, incomplete
 from fl.analyses.base import check_run_file
-from fl.analyses.errors import TermError, _naming
+from fl.analyses.errors import TermError, naming
 from fl.analyses.omissions import Omission
-from fl.analyses.query import AnalysisQuery, _fields
+from fl.analyses.query import AnalysisQuery, fields_of_step
 from fl.analyses.study import Study
 from fl.arrays import Arrays
 from fl.config import load, to_dict
@@ -122,7 +122,7 @@ class FitAnalysis(Workflow[_Progress]):
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
         with _analysis_errors(self.analysis):
-            fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
+            fields = fields_of_step(self.analysis, state.pending, state.number, self._counts_people)
             decoded = query.total(fields, total.vector_P, len(total.survivors))
             if coverage.FIELD in decoded.values:
                 self._report_coverage(decoded)
@@ -167,7 +167,7 @@ class _StudyProgress:
             for name, (fit, state) in self.parts.items()
             if isinstance(state.pending, analyses.Step)
         }
-        return AnalysisQuery._join(pending, self.omission) if pending else None
+        return AnalysisQuery.join(pending, self.omission) if pending else None
 
 
 @dataclasses.dataclass
@@ -180,12 +180,12 @@ class _FitStudy(Workflow[_StudyProgress]):
     def start(self) -> _StudyProgress:
         parts = {}
         omission = self.settings._omission
-        for name, part in self.study._parts_without(omission).items():
+        for name, part in self.study.parts_without(omission).items():
             fit = copy.copy(self.settings)
             fit.analysis = part
             fit.options = dataclasses.replace(fit.options, _is_in_study=True)
             fit._tables = {}
-            with _naming(name):
+            with naming(name):
                 parts[name] = fit, fit.start()
         return _StudyProgress(parts, omission)
 
@@ -200,7 +200,7 @@ class _FitStudy(Workflow[_StudyProgress]):
         assert state.first
         site_notes = {name: fit._site_notes for name, (fit, _) in state.parts.items()}
         found = analyses.Estimates(title="Study", tables={}).to_dict() | {
-            "parts": self.study._combine(results, site_notes, state.omission)
+            "parts": self.study.combine(results, site_notes, state.omission)
         }
         counts = {key: max(result[key] for result in results.values()) for key in ("rows", "sums")}
         return Result(found | counts | {"rows_dropped": None}, state.first[0])
@@ -210,9 +210,9 @@ class _FitStudy(Workflow[_StudyProgress]):
         assert asked
         _check_contributors(total)
         first = _check_same_rows(asked[0], total, state.first)
-        subgroups = self.study._subgroups()
+        subgroups = self.study.subgroups()
         failed = []
-        for name, sum_P in asked[0]._split(total.vector_P).items():
+        for name, sum_P in asked[0].split(total.vector_P).items():
             fit, progress = parts[name]
             if cause := total.absent.get(AnalysisQuery.part_of(name)):
                 del parts[name]
@@ -220,7 +220,7 @@ class _FitStudy(Workflow[_StudyProgress]):
                 failed += [subgroups[name]] if name in subgroups else []
                 continue
             own_total = dataclasses.replace(total, vector_P=sum_P)
-            with _naming(name):
+            with naming(name):
                 _check_same_rows(asked[0], own_total, progress.first)  # this ends the run in a subgroup too
                 try:
                     parts[name] = fit, fit.absorb(progress, own_total)
@@ -240,7 +240,7 @@ class _FitStudy(Workflow[_StudyProgress]):
 
     def _warn_of_absence(self, name: str, cause: str) -> None:
         """Name a subgroup's variable, but not its level."""
-        subgroup = self.study._subgroups().get(name)
+        subgroup = self.study.subgroups().get(name)
         subject = f"in {subgroup.parent}, a subgroup by {subgroup.by}" if subgroup else f"the analysis {name}"
         if self.settings._warn:
             self.settings._warn(f"{subject} has no estimates: {cause}")

@@ -64,11 +64,11 @@ BlockingProblem = Literal["refused", "unreadable"] | None
 
 RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
-_OWN_UNITS = with_tag("each model's loss is in units of its own target_std; compare mae or rmse instead", Tag.OWN_UNITS)
+OWN_UNITS = with_tag("each model's loss is in units of its own target_std; compare mae or rmse instead", Tag.OWN_UNITS)
 _CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
 
 
-class _DeclinedError(RunError):
+class DeclinedError(RunError):
     """Too few sites answer the query of ``[data]``, even for ``data.optional``."""
 
 
@@ -126,7 +126,7 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     attempt = partial(_answer, analytics, exchange, config, credentials)
     if not section.wait_for_sites or config.privacy:  # a user is waiting, or each attempt would spend budget
         return attempt(choose())
-    return CohortPolicy(choose, lambda sites, _: exchange._is_outage(sites), on_failure).retry(exchange, attempt)
+    return CohortPolicy(choose, lambda sites, _: exchange.is_outage(sites), on_failure).retry(exchange, attempt)
 
 
 def await_any_site(exchange: Exchange) -> None:
@@ -154,7 +154,7 @@ def _answer(
             result["row_count"] = analytics.count_rows(answers, section.count_sites or ())
     elif section.question == "evaluation":
         files = [Path(file) for file in section.models]
-        classes = analytics._count_classes(credentials) if config.evaluation.intervals else 0
+        classes = analytics.count_classes(credentials) if config.evaluation.intervals else 0
         analytics.compare(files, section.metrics, answers, classes=classes)
         models = analytics.correct_aurocs(answers.sites)
         obstacles = analytics.comparability(files, models)
@@ -217,7 +217,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     data = config.data
     assert data
     analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
-    analytics.aggregator._is_optional = bool(data.optional)
+    analytics.aggregator.is_optional = bool(data.optional)
     purpose = "computing data statistics"
     offer = earlier_scaling.load(exchange.journal.directory)
 
@@ -241,7 +241,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
             found = analytics.run(SingleQuery(Step(query)), answers)
         except TooFewSitesError as err:
             if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
-                raise _DeclinedError(err.message) from err
+                raise DeclinedError(err.message) from err
             raise
         for name, cause in found.basis.absent.items():
             exchange.warn(
@@ -285,7 +285,7 @@ def _stable_split(task: Mapping[str, Any], agreed: Mapping[str, Any]) -> dict[st
     """Return the override with which the split does not depend on the categories that were found."""
     if not spec_of(task).has_split_categories or task.get("group") or "categories" not in agreed:
         return {}
-    wanted = comparison._split_categories(task)
+    wanted = comparison.split_categories(task)
     return {"split_categories": [wanted]} if wanted != agreed["categories"] or "split_categories" in task else {}
 
 
@@ -315,7 +315,7 @@ class Analytics:
         self._personalised = personalised
         self._common_rows: dict[Path, dict[str, Any]] = {}
         """For each compared model, the override that restricts it to the rows that the other model also held out."""
-        self._evaluated: list[interval_step.Evaluated] = []
+        self.evaluated: list[interval_step.Evaluated] = []
         """The models of the last comparison."""
         if personalised:
             self.aggregator.label = "personalised"
@@ -461,7 +461,7 @@ class Analytics:
             cause = "no site has a row in its test set"
             self._exchange.warn(f"the model has no test metrics, because {cause}")
             return {"not_evaluated": cause}
-        self._evaluated = _first_passes([file], result.value)
+        self.evaluated = _first_passes([file], result.value)
         (model,) = self.correct_aurocs(result.basis.survivors)
         return {"evaluation": model | {"without": dict(sorted(without.items()))}}
 
@@ -493,9 +493,9 @@ class Analytics:
                 raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}", cause=err.cause) from err
             raise
         models = list(found["models"])
-        self._evaluated = _first_passes(files, found)
+        self.evaluated = _first_passes(files, found)
         for model, file, task in zip(models, files, tasks, strict=True):
-            if self._config.privacy and private._lacks_accuracy(self._journal.state):
+            if self._config.privacy and private.lacks_accuracy(self._journal.state):
                 model["metrics"].pop("accuracy", None)
                 model["noise"].pop("accuracy", None)
             if directions := self._config.evaluation.directions:
@@ -510,12 +510,12 @@ class Analytics:
 
     def correct_aurocs(self, sites: Sequence[str]) -> list[dict[str, Any]]:
         """Return the results of the last comparison at these sites, each approximate AUROC corrected if possible."""
-        self._evaluated = [
-            corrected_auroc.correct(self.aggregator, model, sites, self._prepare_model) for model in self._evaluated
+        self.evaluated = [
+            corrected_auroc.correct(self.aggregator, model, sites, self.prepare_model) for model in self.evaluated
         ]
-        return [dict(model.result) for model in self._evaluated]
+        return [dict(model.result) for model in self.evaluated]
 
-    def _count_classes(self, credentials: Credentials | None) -> int:
+    def count_classes(self, credentials: Credentials | None) -> int:
         """Return the number of classes that the metrics need, if ``[task]`` does not list them; otherwise 0."""
         state = self._journal.state
         is_unknown = not pooled.class_count(self._config.task) and state.classes is None
@@ -530,7 +530,7 @@ class Analytics:
         """Return the intervals of the last comparison, which these sites have answered."""
         if refusal := interval_step.check_sites(self.aggregator, sites):
             return Intervals(cause=refusal)
-        return interval_step.estimate(self.aggregator, self._evaluated, sites, self._prepare_model, is_paired=is_paired)
+        return interval_step.estimate(self.aggregator, self.evaluated, sites, self.prepare_model, is_paired=is_paired)
 
     def _task_of(self, file: Path) -> dict[str, Any]:
         return comparison.with_overrides(self._config.task, self._overrides(file))
@@ -540,7 +540,7 @@ class Analytics:
 
     def _category_obstacle(self, tasks: Sequence[Mapping[str, Any]]) -> str:
         """Return the remedy if the sites cannot evaluate models with these categories on the same rows."""
-        splits = {json.dumps(comparison._split_categories(task), sort_keys=True) for task in tasks}
+        splits = {json.dumps(comparison.split_categories(task), sort_keys=True) for task in tasks}
         if len(splits) == 1 and all(task.get("categories") == tasks[0].get("categories") for task in tasks):
             return ""
         if not spec_of(self._config.task).has_split_categories or self._config.privacy or len(splits) > 2:
@@ -548,7 +548,7 @@ class Analytics:
         return ""
 
     def _restrict_to_common_rows(self, files: Sequence[Path], tasks: Sequence[Mapping[str, Any]]) -> None:
-        splits = [comparison._split_categories(task) for task in tasks]
+        splits = [comparison.split_categories(task) for task in tasks]
         for file, own in zip(files, splits, strict=True):
             if other := next((split for split in splits if split != own), None):
                 self._common_rows[file] = {"split_categories": [own, other]}
@@ -567,7 +567,7 @@ class Analytics:
             return {"incomparable": problem}
         tasks = [self._task_of(file) for file in files]
         if any(task.get("target_std", 1) != tasks[0].get("target_std", 1) for task in tasks):
-            self._exchange.warn(_OWN_UNITS)
+            self._exchange.warn(OWN_UNITS)
         if problem := _class_problem(tasks):
             self._exchange.warn(problem)
             return {"incomparable": problem, "hint": _CLASSES_HINT}
@@ -582,7 +582,7 @@ class Analytics:
         return {}
 
     def _evaluation_query(self, metrics: Sequence[str], classes: int, file: Path) -> Query:
-        digest = self._prepare_model(file)
+        digest = self.prepare_model(file)
         if self._config.privacy:
             limits = self._config.privacy.metric_limits
             bins = risk_scores.NOISED_BINS if self._config.evaluation.metrics else None
@@ -600,7 +600,7 @@ class Analytics:
 
     def vote(self, file: Path, answers: Participation) -> dict[str, Any]:
         """Count the sites that accept a model. The receipt of a masked vote is kept in the journal."""
-        query = Vote(model=self._prepare_model(file))
+        query = Vote(model=self.prepare_model(file))
         result = self.run(SingleQuery(Step(query, file)), answers)
         votes = {site: bool(query.read(vote_P)["yes"]) for site, vote_P in result.basis.per_site.items()}
         found = {"model": query.model, **result.value, "votes": votes}
@@ -609,7 +609,7 @@ class Analytics:
             found["receipt"] = hashlib.sha256(receipt).hexdigest()
         return found
 
-    def _prepare_model(self, file: Path) -> str:
+    def prepare_model(self, file: Path) -> str:
         """Apply a model's options and split method at the sites, and return the digest of its parameters."""
         self._exchange.amend(self._overrides(file) | self._common_rows.get(file, {}))
         with ArrayFile(file) as model:

@@ -22,7 +22,7 @@ from fl.journal import checkpoint, events
 from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, estimates, pooled, unit_influence
 from fl.metrics.estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
-from fl.protocol.operations import Operation, _CompareBaseline, _TrainBaseline
+from fl.protocol.operations import CompareBaseline, Operation, TrainBaseline
 from fl.protocol.port import Reply
 from fl.queries.baseline_comparison import SiteDifferences
 from fl.runfile import RunConfig
@@ -70,7 +70,7 @@ def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
         return
     sites = state.trained.union(exchange.online())
     failures = {} if _COMPARISON in state.baseline_answers else _train(exchange, config, sites)
-    operation = _CompareBaseline(
+    operation = CompareBaseline(
         rounds=num_rounds(config, state.committed_rounds),
         main_metric=config.evaluation.best_by or "",
         directions=config.evaluation.directions or {},
@@ -97,12 +97,12 @@ def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, 
     failures: dict[str, str] = {}
     # After a resume, the sites that have missed the last request get it again.
     for number in range(min(journal.state.baseline_rounds + 1, rounds), rounds + 1):
-        operation = _TrainBaseline(settings=settings, through=number, schedule_rounds=schedule_rounds)
+        operation = TrainBaseline(settings=settings, through=number, schedule_rounds=schedule_rounds)
         failures |= _ask(exchange, config, _round_step(number), operation, sites - failures.keys(), initial_model)
         if failures.keys() == sites:
             break
         if number > journal.state.baseline_rounds:
-            journal.append(events._BaselineTrained(round=number, rounds=rounds))
+            journal.append(events.BaselineTrained(round=number, rounds=rounds))
             log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites) - len(failures), "site"))
     exchange.amend(agreed)
     return failures

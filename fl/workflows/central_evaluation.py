@@ -18,7 +18,7 @@ from fl.data import data_warnings
 from fl.errors import ConfigError, FLError, RunError
 from fl.metrics import pooled
 from fl.metrics.risk_scores import RiskScores
-from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
+from fl.metrics.thresholds import CORRECTED_LOSS, loss_correction
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.tasks import registry
@@ -103,8 +103,8 @@ class _CentralEvaluator:
             result = evaluate(self._task, arrays, self._data, training)
         self.tables = pooled.tables(asked, result.sums)
         metrics = {name: value for name, value in result.metrics.items() if name != "r2" or not adds_r2}
-        if self._has_computed_unit and (factor := _loss_correction(result.metrics, result.num_examples)) > 1:
-            metrics[_CORRECTED_LOSS] = metrics["loss"] * factor
+        if self._has_computed_unit and (factor := loss_correction(result.metrics, result.num_examples)) > 1:
+            metrics[CORRECTED_LOSS] = metrics["loss"] * factor
         return result.num_examples, metrics
 
     def risk_scores(self, arrays: Arrays) -> RiskScores | None:

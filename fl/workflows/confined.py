@@ -62,14 +62,14 @@ def load_secagg_directory(journal: Path) -> Path:
     return Path(_load(journal / SECAGG_FILE))
 
 
-def _save_cpu_limit(journal: Path, limit_s: int | None) -> None:
+def save_cpu_limit(journal: Path, limit_s: int | None) -> None:
     if limit_s:
         write_atomic(journal / _CPU_LIMIT_FILE, str(limit_s))
     else:
         (journal / _CPU_LIMIT_FILE).unlink(missing_ok=True)
 
 
-def _load_cpu_limit(journal: Path) -> int:
+def load_cpu_limit(journal: Path) -> int:
     return int(_load(journal / _CPU_LIMIT_FILE)) if (journal / _CPU_LIMIT_FILE).exists() else 0
 
 
@@ -111,7 +111,7 @@ class ConfinedEvaluator:
     ) -> None:
         self._request, self._journal = _Request(files, config.to_dict(), {}, None), journal
         self._warnings: set[str] = set()
-        self._readable, self._cpu_limit_s = load_grants(journal), _load_cpu_limit(journal)
+        self._readable, self._cpu_limit_s = load_grants(journal), load_cpu_limit(journal)
         if base:
             self._readable.append(base)
         self._run(None)

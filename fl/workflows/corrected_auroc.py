@@ -14,7 +14,7 @@ from fl.aggregation.aggregator import Aggregator
 from fl.errors import RunError
 from fl.metrics import APPROXIMATE_AUROC, merged_bins, pooled
 from fl.queries.placements import MeanPlacements
-from fl.queries.suppression import _HISTOGRAM
+from fl.queries.suppression import HISTOGRAM
 from fl.workflows import interval_step
 from fl.workflows.interval_step import Evaluated
 from fl.workflows.queries import SingleQuery
@@ -64,7 +64,7 @@ def correct(
 def _ask(aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare: Callable[[Path], str]) -> float:
     if refusal := interval_step.check_sites(aggregator, sites):
         raise RunError(refusal)
-    histograms = {name: count for name, count in model.totals.items() if _HISTOGRAM.fullmatch(name)}
+    histograms = {name: count for name, count in model.totals.items() if HISTOGRAM.fullmatch(name)}
     query = MeanPlacements(model=prepare(model.file), totals=histograms, score_edges=model.score_edges)
     name = f"corrected auroc {query.model[:8]}"
     result = interval_step.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites)

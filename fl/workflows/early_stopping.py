@@ -11,7 +11,7 @@ from fl.metrics import direction_of, pooled
 from fl.runfile import RunConfig
 
 
-def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
+def decide(config: RunConfig, state: RunState) -> events.StoppedEarly | None:
     """Return the event that makes the latest committed round the last, if the run should stop.
 
     With secure aggregation or differential privacy, an evaluation may arrive with the next round's updates. An
@@ -25,7 +25,7 @@ def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
     best = best_round(state, evaluation.best_by, directions=evaluation.directions)
     if best is None or _without_improvement(config, state, best) < evaluation.patience:
         return None
-    return events._StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)
+    return events.StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)
 
 
 def may_stop_next(config: RunConfig, state: RunState) -> bool:

@@ -62,11 +62,11 @@ class BaseEngine(abc.ABC):
         """Checks the sites before any other request. It may wait for them, and so suspend the run."""
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
-        self.exchange._strategy_name = config.strategy["name"]
+        self.exchange.strategy_name = config.strategy["name"]
         if config.has_masked_sums:
-            from fl.aggregation.secure import _require_masking  # imports cryptography
+            from fl.aggregation.secure import require_masking  # imports cryptography
 
-            self.credentials = _require_masking(self.exchange, strategy, config, credentials)
+            self.credentials = require_masking(self.exchange, strategy, config, credentials)
 
     @property
     def state(self) -> RunState:

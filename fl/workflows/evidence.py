@@ -51,7 +51,7 @@ def run(exchange: Exchange, config: RunConfig, credentials: Credentials | None) 
     if evidence.baseline:
         baseline = dataclasses.replace(evidence.baseline, without=baseline_step.lacking_sites(config, state))
         evidence = dataclasses.replace(evidence, baseline=baseline)
-    exchange.journal.append(events._EvidenceComputed(evidence=evidence))
+    exchange.journal.append(events.EvidenceComputed(evidence=evidence))
 
 
 def _without_sums(config: RunConfig, state: RunState, cause: str) -> Evidence:
@@ -71,12 +71,12 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     sites = state.evaluating_sites(state.committed_rounds) if is_unmasked else state.trained.union(exchange.online())
     answers = queries.at_all(sites, "the intervals", may_omit=not is_unmasked)
     try:
-        classes = queries._count_classes(credentials)
-        queries.evaluate(file, _mean_metrics(exchange, config), answers, classes=classes)
+        classes = queries.count_classes(credentials)
+        queries.evaluate(file, mean_metrics(exchange, config), answers, classes=classes)
     except TooFewSitesError as err:
         return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
     queries.correct_aurocs(answers.sites)
-    (model,) = queries._evaluated
+    (model,) = queries.evaluated
     without = {site: reason for site, reason in sorted(answers.without.items()) if site in state.trained}
     if refusal := interval_step.check_sites(queries.aggregator, answers.sites):
         evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites, without=without)
@@ -84,7 +84,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     if answers.without:
         exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
     intervals = interval_step.estimate(
-        queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False
+        queries.aggregator, [model], answers.sites, queries.prepare_model, is_paired=False
     )
     baseline = baseline_step.summarise(queries.aggregator, config, model, answers.sites) if config.baseline else None
     evidence = Evidence(
@@ -93,7 +93,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     return _with_curves(evidence, model)
 
 
-def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
+def mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
     """Return the names of the task's own metrics, as far as the run shows them."""
     if config.secagg:
         return masked_metrics.for_query(config, exchange.metric_names)
@@ -107,7 +107,7 @@ def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
 def _with_curves(evidence: Evidence, model: interval_step.Evaluated) -> Evidence:
     """Add what the pooled histograms of two classes show."""
     sums = model.sums
-    curves, _ = pooled._risk_curves(sums)
+    curves, _ = pooled.risk_curves(sums)
     if len(curves) != 1 or sums.get(pooled.BAD) or not all(counts_K.any() for counts_K in curves[0]):
         return evidence
     if ranking.is_unresolved(model.result.get("undefined", {})):

@@ -119,17 +119,17 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
     if search_path and "code" in (trained.config or {}):
         trained = dataclasses.replace(trained, path=trained.path.absolute())
         out = out.absolute()
-    with _in_project(trained.config or {}, search_path):
+    with in_project(trained.config or {}, search_path):
         task = registry.create(table["name"], task_options(table), search_path=search_path)
-        return _export_task(trained, task, out, name=table["name"])
+        return export_task(trained, task, out, name=table["name"])
 
 
-def _in_project(config: Mapping[str, Any], directory: Path | None) -> contextlib.AbstractContextManager[None]:
+def in_project(config: Mapping[str, Any], directory: Path | None) -> contextlib.AbstractContextManager[None]:
     """Work in a project's directory, as a site does, so that the task finds its files by relative paths."""
     return contextlib.chdir(directory) if directory and "code" in config else contextlib.nullcontext()
 
 
-def _export_task(
+def export_task(
     trained: TrainedModel, task: Task, out: Path, *, name: str = "", example: Any = None, **description: Any
 ) -> Exported:
     """Export the model of a task object. ``example`` and ``description`` are for ``ServingModule.from_example``."""
@@ -157,10 +157,10 @@ def _export_task(
         if example is None:
             task.check_export()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
-        from fl.tasks.export.torch_model import _export
+        from fl.tasks.export.torch_model import export
 
         arrays = file.arrays() if trained.config else _app_arrays(task, file.arrays())
-        return _export(task, describe, arrays, out, name, _lineage(trained))
+        return export(task, describe, arrays, out, name, _lineage(trained))
 
 
 def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:

@@ -118,7 +118,7 @@ class FixedCohortRunner(Runner):
             return refusals - {site for site, failure in exchange.failures.items() if failure.code == "task_failed"}
 
         def is_excused(asked: Sequence[str], max_wait: Window) -> bool:
-            if exchange._is_outage(asked):
+            if exchange.is_outage(asked):
                 return True
             # A site outside its training window, or without approval, is waited for and has not failed.
             return bool(refusing() or (excluded.keys() & asked & exchange.closed().keys() and max_wait.left_s))

@@ -46,11 +46,11 @@ def during_evaluation(
     if not (isinstance(sites, OverlapsRequests) and _is_allowed(collector, config, request.round)):
         yield lambda waiting: None
         return
-    sites._keep_open(request)
+    sites.keep_open(request)
     try:
         yield _HeadStart(collector, request.round, open_round).on_poll
     finally:
-        sites._keep_open(None)
+        sites.keep_open(None)
 
 
 def _is_allowed(collector: PlainCollector, config: RunConfig, number: int) -> bool:
@@ -91,7 +91,7 @@ class _HeadStart:
                 return
             self._opened = self._open_round(online)
         busy = set(evaluation.opened.cohort).difference(evaluation.landed)
-        self._collector._ask_early(self._opened, [site for site in self._opened.cohort if site not in busy])
+        self._collector.ask_early(self._opened, [site for site in self._opened.cohort if site not in busy])
 
     def _online_if_ready(self) -> Sequence[str]:
         """Return the online sites; none if the round would wait for any site before it opens."""

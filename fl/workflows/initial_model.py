@@ -362,7 +362,7 @@ class InitialModel:
         first, model = next(self._in_turn(operation, keep, refused))
         sent = {first: model}
         others = [site for site in self._cohort(self._online(), refused) if site != first]
-        self._aggregator._is_optional = True  # a site that fails here fails in round 1 too
+        self._aggregator.is_optional = True  # a site that fails here fails in round 1 too
         for reply in self._aggregator.ask(operation, others, {}):
             with contextlib.suppress(spool.UnusableError):
                 sent[reply.site] = keep(reply)
@@ -422,7 +422,7 @@ class InitialModel:
                     if (result := exchange.process_reply(reply, waited_s, use)) is not None:
                         yield site, result
                 is_postponed = site in exchange.closed() and window_wait.left_s  # ``_online`` then waits for it
-                if not (is_postponed or site in exchange._outages.lacking_room):
+                if not (is_postponed or site in exchange.outages.lacking_room):
                     asked.add(site)
 
         def attempt(_online: Sequence[str]) -> Iterator[tuple[str, T]]:
@@ -436,7 +436,7 @@ class InitialModel:
             return itertools.chain([first], found)
 
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
-            return exchange.await_hours(PURPOSE, sites, max_wait) or exchange._is_outage(sites)
+            return exchange.await_hours(PURPOSE, sites, max_wait) or exchange.is_outage(sites)
 
         def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
             if failures >= exchange.config.attempts:

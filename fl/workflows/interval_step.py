@@ -16,10 +16,10 @@ from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import APPROXIMATE_AUROC, estimates, pooled, unit_influence
 from fl.metrics.estimates import Intervals, MetricEstimate, Units, Variance
-from fl.protocol.operations import _INTERVALS, Ping
+from fl.protocol.operations import INTERVALS, Ping
 from fl.protocol.port import Reply
 from fl.queries.intervals import SquaredInfluences
-from fl.queries.suppression import _HISTOGRAM
+from fl.queries.suppression import HISTOGRAM
 from fl.workflows.all_sites import AllSites, AllSitesRunner
 from fl.workflows.workflow import Result, Step, Workflow
 
@@ -49,7 +49,7 @@ class Evaluated:
     def totals(self) -> Mapping[str, float]:
         sums = self.sums
         if self.finer_sums is not None:
-            sums = {name: it for name, it in sums.items() if not _HISTOGRAM.fullmatch(name)} | dict(self.finer_sums)
+            sums = {name: it for name, it in sums.items() if not HISTOGRAM.fullmatch(name)} | dict(self.finer_sums)
         return unit_influence.totals_of(self.result["metrics"], sums, self.result["rows"], self.asked)
 
     def cause(self, name: str) -> str:
@@ -61,7 +61,7 @@ class Evaluated:
 
 def refusal_of(reply: Reply) -> str:
     """Return why the site that has answered a ``Ping`` would not send the sums."""
-    return str(reply.report.get(_INTERVALS, ""))
+    return str(reply.report.get(INTERVALS, ""))
 
 
 def check_sites(aggregator: Aggregator, sites: Sequence[str]) -> str:

@@ -121,7 +121,7 @@ class PrivateMode(Mode):
             for name, value in weighted_mean(replies).items()
             if not name.startswith(private_sum.SCORES)
         }
-        if private._lacks_accuracy(state):
+        if private.lacks_accuracy(state):
             metrics.pop("accuracy", None)
         undefined = {}
         if scores := private_evaluation.noised_scores(self.config, self.terms, state, number):

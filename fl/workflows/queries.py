@@ -146,7 +146,7 @@ class EvaluateModels(Workflow[_Evaluations]):
         model = {"model": query.to_options()["model"], **_read(query, total), "sites": per_site}
         if not isinstance(query, Evaluation):
             return _Evaluations([*state.models, model], total, pooled=[*state.pooled, PooledSums()])
-        pooled = PooledSums(asked=query.asked, sums=query._pooled_sums(total.vector_P))
+        pooled = PooledSums(asked=query.asked, sums=query.pooled_sums(total.vector_P))
         finer = _finer_pass(query, pooled.sums) if ranking.is_unresolved(model.get("undefined", {})) else None
         return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled], finer=finer)
 
@@ -173,7 +173,7 @@ def _with_finer_pass(state: _Evaluations, total: Sum) -> _Evaluations:
     if total.survivors != state.last.survivors or found["rows"] != model["rows"] or total.absent:
         return dataclasses.replace(state, finer=None)
     sites = {site: _with_ranking(own, query.read(total.per_site[site])) for site, own in model["sites"].items()}
-    sums = query._pooled_sums(total.vector_P)
+    sums = query.pooled_sums(total.vector_P)
     pooled = dataclasses.replace(state.pooled[-1], finer_sums=sums, score_edges=query.score_edges)
     return dataclasses.replace(
         state,

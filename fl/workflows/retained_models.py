@@ -84,10 +84,10 @@ def _evaluate_again(
         raise RunError(refusal)
     if evaluated.round != state.committed_rounds:  # the journaled sum of the last model stays in place
         queries.runner = Runner(queries.aggregator, queries.aggregator.label)
-    classes = queries._count_classes(credentials)
+    classes = queries.count_classes(credentials)
     answers = queries.at_all(sites, f"the evaluation of round {evaluated.round}", may_omit=False)
     file = checkpoint.model_path(exchange.journal.directory, evaluated.round)
-    found = queries.evaluate(file, evidence._mean_metrics(exchange, config), answers, classes=classes)
+    found = queries.evaluate(file, evidence.mean_metrics(exchange, config), answers, classes=classes)
     difference = (found["metrics"].get(APPROXIMATE_AUROC) or 0.0) - evaluated.metrics[APPROXIMATE_AUROC]
     if found["rows"] != evaluated.num_examples or abs(difference) > _ROUNDING:
         raise RunError(f"the sites' data or state has changed since the evaluation of round {evaluated.round}")

@@ -42,7 +42,7 @@ class CohortPolicy:
                 has_waited = self.is_excused(sites, max_wait) or exchange.await_space(sites, space_wait)
                 if not has_waited:
                     failures += 1
-                self.on_failure(sites, err, exchange.config.attempts if exchange._is_retry_futile() else failures)
+                self.on_failure(sites, err, exchange.config.attempts if exchange.is_retry_futile() else failures)
 
 
 def give_up_at_once(_sites: Sequence[str], err: TooFewSitesError, num_counted: int) -> None:

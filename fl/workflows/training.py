@@ -50,7 +50,7 @@ from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
 from fl.journal.participation import NO_REPLY
 from fl.journal.state import EvaluationState, RoundState
-from fl.metrics import _PERSONALISED, combining, direction_of, ranking, undefined_in
+from fl.metrics import PERSONALISED, combining, direction_of, ranking, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import time_parts
@@ -120,7 +120,7 @@ class Engine(BaseEngine):
         self._drop_damaged(self.state.committed_rounds + 1)
 
     def _execute(self) -> None:
-        checkpoint._check_finite(self.journal)
+        checkpoint.check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
         self._choose_split()
         self._standardise()
@@ -217,7 +217,7 @@ class Engine(BaseEngine):
         if ":" not in config.task["name"] or not all(direction_of(name, directions) for name in known):
             named = dict.fromkeys(directions, "evaluation.directions") | named
         for name, key in named.items():
-            if name.removeprefix(_PERSONALISED) not in known:
+            if name.removeprefix(PERSONALISED) not in known:
                 self.exchange.warn(f"{name} in {key} has no effect: the run has no such metric; check its name")
 
     def _warn_about_earlier_evaluations(self) -> None:
@@ -282,7 +282,7 @@ class Engine(BaseEngine):
         if not (self.state.measured or self.state.initialised):
             try:
                 analytics.compute_standardisation(self.exchange, self.config, self.credentials)
-            except analytics._DeclinedError as err:
+            except analytics.DeclinedError as err:
                 raise TooFewSitesError(
                     f"the columns cannot be scaled, because the statistics for [data] are unavailable: {err.message}",
                     hint="correct what the sites report; if they may not release statistics, set task.scale",
@@ -424,7 +424,7 @@ class Engine(BaseEngine):
             if resumed and self.config.secagg and not collected.stage:  # the centre has restarted
                 continue
             # One outage can end a secure attempt before the other sites have answered.
-            if self.exchange._is_outage(missing, needed=1 if self.config.secagg else shortfall):
+            if self.exchange.is_outage(missing, needed=1 if self.config.secagg else shortfall):
                 continue  # _open_round waits for the sites
             waited_for_space = self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
             if not waited_for_space:  # a full disk does not use up an attempt
@@ -435,7 +435,7 @@ class Engine(BaseEngine):
         """Return whether another attempt needs overdue sites, or would only repeat a simulated task's exception."""
         overdue = {site for site, failure in entry.failed.items() if failure.code == site_times.OVERDUE}
         needs_overdue_sites = bool(overdue) and opened.online - len(overdue) < opened.quorum
-        return needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile()
+        return needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange.is_retry_futile()
 
     def _quorum_error(
         self, entry: RoundState, opened: events.RoundOpened, answered: int, stage: str
@@ -445,7 +445,7 @@ class Engine(BaseEngine):
         if entry.failed:
             first_site = min(entry.failed)
             details += f"; {first_site}: {entry.failed[first_site].reason}"
-        details += self.exchange._explain_minimum(answered)
+        details += self.exchange.explain_minimum(answered)
         return TooFewSitesError(
             f"round {opened.round}: {answered} of {opened.quorum} needed sites answered "
             f"in {counted(len(entry.opened), 'attempt')}{details}",
@@ -628,7 +628,7 @@ class Engine(BaseEngine):
 
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
             missing = set(sites).difference(evaluation.landed, exchange.not_awaited)
-            if is_last and exchange._await_outage(LAST_EVALUATION, missing, needed=quorum - len(evaluation.landed)):
+            if is_last and exchange.await_outage(LAST_EVALUATION, missing, needed=quorum - len(evaluation.landed)):
                 return True
             # One reply is enough; do not wait a day for other training windows.
             return not evaluation.landed and exchange.await_hours(f"evaluation {number}", sites, max_wait)
@@ -722,7 +722,7 @@ class Engine(BaseEngine):
         sites = self.exchange.sites
         closed = self.state.round(number).closed
         if closed and isinstance(sites, ReportsActivity) and self.config.round.deadline_s == "auto":
-            sites._withdraw(set(closed.missing))
+            sites.withdraw(set(closed.missing))
 
     def _await_sample(self, number: int, *, needed: int) -> Sequence[str]:
         """Wait for the sites as before a round, for a last evaluation that needs no particular ones."""
@@ -756,7 +756,7 @@ class Engine(BaseEngine):
             if awaited := self._awaited_evaluators(number):
                 self._evaluate_masked(number, sorted({*self.exchange.online(), *awaited}), is_awaited=True)
             else:
-                policy = CohortPolicy(choose, lambda sites, _: self.exchange._is_outage(sites), give_up_at_once)
+                policy = CohortPolicy(choose, lambda sites, _: self.exchange.is_outage(sites), give_up_at_once)
                 policy.retry(self.exchange, evaluate_sample)
         except TooFewSitesError as err:  # the model is still valid
             self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")

@@ -46,7 +46,7 @@ def choose(exchange: Exchange, config: RunConfig, credentials: Credentials | Non
         return 0
 
     aggregator = Aggregator(exchange, config, credentials, linger_s=config.round.linger_s)
-    aggregator._is_optional = True
+    aggregator.is_optional = True
     attempts = itertools.count(1)
     num_online = 0
 

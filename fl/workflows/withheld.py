@@ -16,12 +16,12 @@ def agree(study: Study, checks: Sequence[Reply], *, is_masked: bool) -> Omission
     for check in checks:
         if isinstance(withheld := check.report.get(WITHHELD_SUBGROUPS), list):
             named += withheld
-    columns = tuple(sorted(column for column in study._subgroup_columns() if column in named))
+    columns = tuple(sorted(column for column in study.subgroup_columns() if column in named))
     return Omission(columns, includes_table_one=not is_masked)
 
 
 def warnings(study: Study, omission: Omission) -> Iterator[str]:
     """Name each Table 1 that has no result, and therefore no note."""
-    for name, table in study._reduced_tables(omission).items():
+    for name, table in study.reduced_tables(omission).items():
         if not table["columns"]:
             yield f"the table {name} is left out, because it would reveal withheld subgroups; [secagg] prevents that"

@@ -132,7 +132,7 @@ class Runner:
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
             if await_hours:
                 return exchange.await_hours(purpose, sites, max_wait)
-            if exchange._is_outage(sites):
+            if exchange.is_outage(sites):
                 return True
             return bool(exchange.closed().items() - closed_before.items() and max_wait.left_s)
 

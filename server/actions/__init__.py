@@ -58,4 +58,4 @@ class Actions:
         self.releases = ReleaseActions(context)
         self.projects = ProjectActions(context, self.users)
         self.pipelines = PipelineActions(context)
-        self._files = FileActions(context)
+        self.files = FileActions(context)

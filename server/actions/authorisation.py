@@ -181,7 +181,7 @@ class RunAuthoriser:
         cls = getattr(plugins.import_module(name, "strategy", None, ConfigError), name.partition(":")[2], None)
         return map_paths(cls, table, "strategy", self._check, trust_types=False)
 
-    def _accepts(self, setting: PathSetting) -> bool:
+    def accepts(self, setting: PathSetting) -> bool:
         try:
             self._check(setting)
         except ConfigError as err:

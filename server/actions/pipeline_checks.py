@@ -35,7 +35,7 @@ from server.store import site_revisions
 from server.store.audit import Actor
 from server.store.tables import Model
 from server.views.model.models import find_alias
-from server.views.site.datasets import _selected_sites, outdated_sites
+from server.views.site.datasets import outdated_sites, selected_sites
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def check(
     with located("gate"):
         gate = None if config.gate is None else Gate.from_dict(config.gate)
     run, warnings = config.run_config(), list[str]()
-    if config.schedule and (days := Schedule(config.schedule, config.time_zone)._day_warning()):
+    if config.schedule and (days := Schedule(config.schedule, config.time_zone).day_warning()):
         warnings.append(days)
     if run is not None:
         _check_supported(config, run, gate)
@@ -216,7 +216,7 @@ def _site_warnings(
 ) -> Iterator[str]:
     """Yield the warnings that depend on the number of sites, and on their examples as of an earlier model."""
     with context.store.read() as session:
-        sites = len(_selected_sites(session, run.run.dataset, project, run.round.sites))
+        sites = len(selected_sites(session, run.run.dataset, project, run.round.sites))
         provenance = json.loads(session.get_one(Model, earlier.row.number).provenance or "{}") if earlier else {}
     if isinstance(gate.min_sites, int) and gate.min_sites > sites:
         yield f"gate: min_sites is {gate.min_sites}, but the pipeline selects {sites}, so no model would pass now"

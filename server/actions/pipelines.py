@@ -235,7 +235,7 @@ class PipelineActions:
 
 
 def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, actor: Actor, source: str) -> Change:
-    after, warnings = uploads._with_code_digests(checked.config.to_json()), list(checked.warnings)
+    after, warnings = uploads.with_code_digests(checked.config.to_json()), list(checked.warnings)
     if row is None or row.deleted_s is not None:
         defaults = flattened(PipelineConfig(run={}).to_dict())
         differences = [item for item in _differences(defaults, flattened(after)) if item.after is not None]
@@ -247,7 +247,7 @@ def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, act
             epsilon=checked.epsilon,
             warnings=tuple(warnings),
         )
-    before = uploads._with_code_digests(row.definition)
+    before = uploads.with_code_digests(row.definition)
     differences = list(_differences(flattened(before), flattened(after)))
     if before.get("code") != after.get("code") and (after.get("warm_start") or after.get("gate", {}).get("against")):
         warnings.append(

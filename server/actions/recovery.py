@@ -158,7 +158,7 @@ def unconfirmed(registry: Registry, home: Home) -> Unconfirmed | None:
         valid = select(AccessToken.sha256).where(AccessToken.revoked_s.is_(None), AccessToken.expires_s > time.time())
         users = {
             user.name: sorted(digest[:12] for digest in session.scalars(valid.where(AccessToken.user == user.number)))
-            for user in _suspended_users(session)
+            for user in suspended_users(session)
         }
         paused = session.scalars(select(Run).where(Run.state == "paused", Run.reason == REASON).order_by(Run.number))
         runs = [
@@ -203,7 +203,7 @@ def confirm(
             snapshot.mark_restored(directory, pending.restored_s)
     with actions.store.write() as session:
         lines = [_confirm_site(session, registry, actor, site, revoke, quarantine) for site in pending.sites]
-        lines += [_confirm_user(session, actor, user, user.name in disable) for user in _suspended_users(session)]
+        lines += [_confirm_user(session, actor, user, user.name in disable) for user in suspended_users(session)]
         lines += [_resume(actions, actor, run) for run in pending.runs]
         exceptions = {"revoked": sorted(revoke), "quarantined": sorted(quarantine), "disabled": sorted(disable)}
         audit.append(session, actor, backup_log.CONFIRM, "restore", after=exceptions)
@@ -280,7 +280,7 @@ def _pause_runs(session: Session, actor: Actor, backup_s: float) -> None:
 # ---- confirming ----
 
 
-def _suspended_users(session: Session) -> list[User]:
+def suspended_users(session: Session) -> list[User]:
     """Return the users whom a restore has disabled, and no operator has enabled or disabled since."""
     changes = select(Audit.subject, Audit.action).where(
         Audit.action.in_(("user.suspend", "user.enable", "user.disable"))

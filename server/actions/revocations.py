@@ -115,7 +115,7 @@ def _sites(then: Session, now: Session) -> Iterator[Command]:
 def _users(then: Session, now: Session) -> Iterator[Command]:
     current = {user.name: user for user in now.scalars(select(User))}
     revoked = set(now.scalars(select(AccessToken.sha256).where(AccessToken.revoked_s.is_not(None))))
-    suspended = recovery._suspended_users(then)
+    suspended = recovery.suspended_users(then)
     for before in then.scalars(select(User).order_by(User.name)):
         if (user := current.get(before.name)) is None:
             continue

@@ -66,7 +66,7 @@ from server.store import audit, site_revisions
 from server.store.audit import Actor
 from server.store.tables import Run, Site
 from server.views.page import Visible, check_not_deleted
-from server.views.site.datasets import _selected_sites, outdated_sites, sites_offering
+from server.views.site.datasets import outdated_sites, selected_sites, sites_offering
 
 
 class RunActions:
@@ -142,7 +142,7 @@ class RunActions:
         config = with_resolved_overlap(config, outline)
         config = with_drawn_seed(config)  # only here, so that a repeated request stays the same
         with self._new_directory(config.run.name) as journal:
-            journals._create_in(journal, config)
+            journals.create_in(journal, config)
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)
             plugins.write_files({**files, **strategy_files}, journal / plugins.MODULES_DIRECTORY)
             facts: dict[str, Any] = {"sites": dict(labels)}
@@ -195,7 +195,7 @@ class RunActions:
             config = dataclasses.replace(config, round=chosen)
         if config.measure and config.measure.models:
             with self._context.store.read() as session:
-                selected = _selected_sites(session, config.run.dataset, project, config.round.sites)
+                selected = selected_sites(session, config.run.dataset, project, config.round.sites)
             measure = dataclasses.replace(config.measure, selected_sites=selected or None)
             config = dataclasses.replace(config, measure=measure)
         if config.run.dataset:
@@ -212,7 +212,7 @@ class RunActions:
         site_minimum.check_listed(config)
         if config.has_masked_sums and not config.round.sites:
             with self._context.store.read() as session:
-                enrolled = _selected_sites(session, config.run.dataset, project, ())
+                enrolled = selected_sites(session, config.run.dataset, project, ())
             if enrolled:
                 site_minimum.check(config, len(enrolled), "enrol more sites")
 
@@ -347,7 +347,7 @@ class RunActions:
         """See ``final_steps.continue_without``."""
         final_steps.continue_without(self._context, actor, name, sites)
 
-    def _record_download(self, actor: Actor, run: Run, **facts: object) -> None:
+    def record_download(self, actor: Actor, run: Run, **facts: object) -> None:
         """Audit a download of a run's files. Call it before sending the first byte."""
         with self._context.store.write() as session:
             audit.append(session, actor, "run.download", run.name, after={"project": run.project, **facts})
@@ -413,7 +413,7 @@ class RunActions:
 
     def _check_roster(self, config: RunConfig, project: str) -> None:
         with self._context.store.read() as session:
-            sites = _selected_sites(session, config.run.dataset, project, config.round.sites)
+            sites = selected_sites(session, config.run.dataset, project, config.round.sites)
         needed = min_sites_online(config.round, 0)
         check_roster(self._context.registrar.rosters, sites, needed=needed, now_s=self._context.now())
 

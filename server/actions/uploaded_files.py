@@ -45,7 +45,7 @@ class FileActions:
             return not is_model or os.path.isfile(resolve(home, path) or "")
         with self._context.store.read() as session:
             permissions = permissions_of(session, actor.who) or Permissions(is_admin=False, visible=())
-            return RunAuthoriser(session, home, project, permissions)._accepts(PathSetting(KEY, path, is_model))
+            return RunAuthoriser(session, home, project, permissions).accepts(PathSetting(KEY, path, is_model))
 
     def check_room(self, project: str, digest: str, size_bytes: int) -> None:
         """Refuse a new file that the project or the disk has no room for.
@@ -111,7 +111,7 @@ def audit_facts(home: Home, model: str | None) -> dict[str, dict[str, str]]:
     path = Path(model)
     if project_of(home.models, path):
         return {"initial_model": {"sha256": path.name}}
-    return {} if home._manages(path) else {"initial_model": {"sha256": file_digest(path)}}
+    return {} if home.manages(path) else {"initial_model": {"sha256": file_digest(path)}}
 
 
 def check_model(home: Home, model: str | None) -> None:

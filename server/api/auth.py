@@ -66,7 +66,7 @@ class CurrentUser:
         return self.may("operator") and self.visible is None
 
     @property
-    def _token_owners(self) -> tuple[str, ...] | None:
+    def token_owners(self) -> tuple[str, ...] | None:
         """The users whose access tokens this user may see; ``None`` for all."""
         if self.is_anonymous:
             return ()

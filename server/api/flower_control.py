@@ -196,10 +196,10 @@ def _pull_files(request: Request, current: Viewer, body: Body) -> Response:
 
     context = context_of(request)
     with context.store.read() as session:
-        run = views.find_by_id(session, wire._parse_pull(body), current.visible)
+        run = views.find_by_id(session, wire.parse_pull(body), current.visible)
     directory_of(context.home, run)  # refuses other kinds of run
     scheme = "https" if context.is_secure else request.url.scheme
-    return _respond(wire._download_url(f"{scheme}://{public_address(request)}/runs/{run.name}/files.zip"))
+    return _respond(wire.download_url(f"{scheme}://{public_address(request)}/runs/{run.name}/files.zip"))
 
 
 @router.post("/{call}")

@@ -98,7 +98,7 @@ def _stage(
     sync_tree(part)
     if isinstance(backend, Postgres):
         with contextlib.closing(Store(backend, as_is=True)) as store:
-            copying._check_empty(store)  # before a migration, because it may be the store of another centre
+            copying.check_empty(store)  # before a migration, because it may be the store of another centre
         write_atomic(part / _COPIED, content)
         with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
             copying.copy(copied, store)

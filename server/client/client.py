@@ -33,7 +33,7 @@ from server.client.connection import TIMEOUT_S, segment
 from server.client.events import Event, parse_events
 from server.client.files import FileMethods
 from server.client.forecasts import ForecastMethods
-from server.client.models import ModelMethods, _artifact_path, _scope
+from server.client.models import ModelMethods, artifact_path, scope
 from server.client.parameters import EventQuery, SiteQuery
 from server.client.pipelines import PipelineMethods
 from server.client.runs import RunMethods
@@ -197,7 +197,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
             UnreachableError: If six attempts in a row fail. Another call continues after the last part received.
         """
         with Path(file).open("rb") as source:
-            upload = Upload(self, _artifact_path(alias, digest), _scope(project), source, progress)
+            upload = Upload(self, artifact_path(alias, digest), scope(project), source, progress)
             upload.run(UPLOAD_TIMEOUT_S)
 
 

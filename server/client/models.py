@@ -28,16 +28,16 @@ class ModelMethods(Connection):
 
     def model(self, reference: str, *, project: str | None = None) -> views.models.ModelRow:
         """Return a model by number or alias. ``project`` is needed if several of the user's projects have the alias."""
-        return self._get(views.models.ModelRow, f"/models/{segment(reference)}", **_scope(project))
+        return self._get(views.models.ModelRow, f"/models/{segment(reference)}", **scope(project))
 
     def model_card(self, reference: str, *, project: str | None = None) -> views.model_card.ModelCard:
         """Return a model's card: its data, metrics, privacy, evaluations, votes, lineage, aliases and deployments."""
-        return self._get(views.model_card.ModelCard, f"/models/{segment(reference)}/card", **_scope(project))
+        return self._get(views.model_card.ModelCard, f"/models/{segment(reference)}/card", **scope(project))
 
     def download(self, reference: str, *, project: str | None = None) -> Iterator[bytes]:
         """Yield a model's safetensors file in chunks. The centre audits the download."""
         path = f"/models/{segment(reference)}/file"
-        with self._errors(), self._http.stream("GET", path, params=_scope(project)) as response:
+        with self._errors(), self._http.stream("GET", path, params=scope(project)) as response:
             self._check(response)
             yield from response.iter_bytes(1 << 20)
 
@@ -73,20 +73,20 @@ class ModelMethods(Connection):
 
     def roll_back_alias(self, name: str, *, project: str | None = None) -> None:
         """Point an alias at its previous model, and withdraw the release of the model that it leaves."""
-        self._request(object, "POST", f"/aliases/{segment(name)}/rollback", params=_scope(project))
+        self._request(object, "POST", f"/aliases/{segment(name)}/rollback", params=scope(project))
 
     def releases(self, alias: str = "", *, project: str | None = None) -> tuple[views.releases.Serving, ...]:
         """Return the released aliases, with their rollouts and the version at each site."""
-        return self._get(tuple[views.releases.Serving, ...], "/releases", alias=alias, **_scope(project))
+        return self._get(tuple[views.releases.Serving, ...], "/releases", alias=alias, **scope(project))
 
     def serving(self, alias: str, *, project: str | None = None) -> views.releases.Serving:
         """Return one alias's releases and the version at each site, even if it has no release yet."""
-        return self._get(views.releases.Serving, f"/releases/{segment(alias)}", **_scope(project))
+        return self._get(views.releases.Serving, f"/releases/{segment(alias)}", **scope(project))
 
     def has_artifact(self, alias: str, digest: str, *, project: str | None = None) -> bool:
         """Return whether the centre has the ONNX file with this SHA-256 for the alias's project."""
         try:
-            self._get(dict[str, Any], _artifact_path(alias, digest), **_scope(project))
+            self._get(dict[str, Any], artifact_path(alias, digest), **scope(project))
         except ConfigError as err:
             if not has_tag(err.message, Tag.NO_ARTIFACT):
                 raise
@@ -127,12 +127,12 @@ class ModelMethods(Connection):
         self, alias: str, suffix: str, project: str | None, body: Mapping[str, Any] | None = None
     ) -> views.releases.ReleaseRow:
         path = f"/releases/{segment(alias)}{suffix}"
-        return self._request(views.releases.ReleaseRow, "POST", path, params=_scope(project), json=body)
+        return self._request(views.releases.ReleaseRow, "POST", path, params=scope(project), json=body)
 
 
-def _scope(project: str | None) -> dict[str, str]:
+def scope(project: str | None) -> dict[str, str]:
     return {"project": project} if project else {}
 
 
-def _artifact_path(alias: str, digest: str) -> str:
+def artifact_path(alias: str, digest: str) -> str:
     return f"/releases/{segment(alias)}/artifacts/{segment(digest)}"

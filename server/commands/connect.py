@@ -33,7 +33,7 @@ ANSWERS_WITHIN_S = 5.0
 TOKEN_VARIABLE, CA_VARIABLE, SERVER_VARIABLE = "FEDFLEET_TOKEN_FILE", "FEDFLEET_CA_FILE", "FEDFLEET_SERVER"
 TLS_NAME_VARIABLE = "FEDFLEET_TLS_SERVER_NAME"
 """The name to verify in the control plane's certificate, if that lacks the host of ``--server``."""
-_PROXY_VARIABLE = "FEDFLEET_PROXY"
+PROXY_VARIABLE = "FEDFLEET_PROXY"
 
 
 def _without_password(proxy: str | None) -> str | None:
@@ -43,7 +43,7 @@ def _without_password(proxy: str | None) -> str | None:
     return proxy
 
 
-_Proxy = Annotated[
+Proxy = Annotated[
     str | None,
     typer.Option(
         "--proxy",
@@ -110,12 +110,12 @@ def optional_client(
         ConfigError: If there is a URL without a token.
     """
     check_exists(token_file, ca)
-    if not _is_available(home, server):
+    if not is_available(home, server):
         yield None
         return
     from server.client import Client
 
-    with _open(Client, home, server, token_file, ca, proxy=proxy) as client:
+    with open_client(Client, home, server, token_file, ca, proxy=proxy) as client:
         yield client
 
 
@@ -130,23 +130,23 @@ def required_client(
     """
     with optional_client(home, server, token_file, ca, proxy=proxy) as client:
         if client is None:
-            raise _not_running(home)
+            raise not_running(home)
         yield client
 
 
-def _centre(home: Path) -> Path:
+def centre(home: Path) -> Path:
     return home / CENTRE if is_local_federation(home) else home
 
 
-def _is_remote(home: Path | None, server: str | None) -> bool:
+def is_remote(home: Path | None, server: str | None) -> bool:
     return bool(server) or SERVER_VARIABLE in os.environ or remembered_login.is_selected(home, server)
 
 
-def _is_available(home: Path | None, server: str | None) -> bool:
-    return _is_remote(home, server) or _is_listening(_centre(choose_home(home)) / CONTROL)
+def is_available(home: Path | None, server: str | None) -> bool:
+    return is_remote(home, server) or _is_listening(centre(choose_home(home)) / CONTROL)
 
 
-def _open(
+def open_client(
     kind: type[_C],
     home: Path | None,
     server: str | None,
@@ -156,7 +156,7 @@ def _open(
     proxy: str | None = None,
 ) -> _C:
     if proxy is None:
-        proxy = os.environ.get(_PROXY_VARIABLE)
+        proxy = os.environ.get(PROXY_VARIABLE)
     if remembered_login.is_selected(home, server):
         from server.client.remembered import open_client
 
@@ -170,7 +170,7 @@ def _open(
         return open_client(kind, login if proxy is None else dataclasses.replace(login, proxy=proxy))
     url = server or os.environ.get(SERVER_VARIABLE)
     if url is None:
-        return kind.of_home(_centre(choose_home(home)))
+        return kind.of_home(centre(choose_home(home)))
     file = token_file or _path(TOKEN_VARIABLE)
     if file is None:
         raise ConfigError(
@@ -180,11 +180,11 @@ def _open(
     return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE), proxy=proxy)
 
 
-def _not_running(home: Path | None) -> UnreachableError:
+def not_running(home: Path | None) -> UnreachableError:
     where = choose_home(home)
     begin = "fl server up" if (where / "server.toml").exists() else "fl up"
     missing = ": no such directory" if home is not None and not home.exists() else ""
-    is_starting = any(map(discovery._is_locked, {where, home or discovery.choose_home(None)}))
+    is_starting = any(map(discovery.is_locked, {where, home or discovery.choose_home(None)}))
     hint = "it is still starting or stopping; wait until it prints that it is ready" if is_starting else None
     command = f"{begin} --home {shlex.quote(str(where))}"
     if hint is None and home is None and remembered_login.exists():

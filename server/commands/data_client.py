@@ -58,7 +58,7 @@ def query_config(
     name = f"{what}-{config.run.name}"[:128]
     query = as_query(config, name, measure, sites=parse_sites(sites) or config.round.sites, secagg=secagg)
     # The query can be masked even if the file's training cannot.
-    return journals._prepare(query, file, is_local=is_local)
+    return journals.prepare(query, file, is_local=is_local)
 
 
 def list_datasets(client: Client, *, project: str | None, as_json: bool) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fl.errors import InputError
-from fl.journal.event_log import _SUBMITTING, EVENTS, load_config
+from fl.journal.event_log import EVENTS, SUBMITTING, load_config
 from fl.report.analysis import AnalysisResult
 from fl.system.files.file_errors import reading
 from server import journals
@@ -80,7 +80,7 @@ def opened(references: Sequence[str], folder: Path | None) -> Iterator[JournalRu
                 for entry in journal.iterdir():
                     if entry.suffix == ".json":  # ingestion replaces the breakdown
                         shutil.copyfile(entry, copy / entry.name)
-                    elif entry.name != _SUBMITTING:  # adopt would skip the journal
+                    elif entry.name != SUBMITTING:  # adopt would skip the journal
                         (copy / entry.name).symlink_to(entry)
         with contextlib.closing(Store(home.path / "store.db")) as store:
             adopt(store, home.runs, with_models=False)

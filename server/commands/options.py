@@ -34,7 +34,7 @@ class Centre(NamedTuple):
     server: connect.Server = None
     token_file: connect.TokenFile = None
     ca: connect.CaFile = None
-    proxy: connect._Proxy = None
+    proxy: connect.Proxy = None
 
     @property
     def is_local_federation(self) -> bool:
@@ -49,7 +49,7 @@ class Centre(NamedTuple):
     @property
     def journals(self) -> Path | None:
         """The directory of journals; ``None`` if the control plane is remote."""
-        is_remote = connect._is_remote(self.home, self.server)
+        is_remote = connect.is_remote(self.home, self.server)
         return None if is_remote else connect.choose_home(self.home).resolve() / "runs"
 
     def client(self) -> AbstractContextManager["Client"]:

@@ -67,9 +67,9 @@ def line(record: Record) -> str | None:
         case events.Personalised() as event:
             stored = f"personalised models stored at {formatting.plural(len(event.survivors), 'site')}"
             return f"{stored}: {_words(event.metrics)}" if event.metrics else stored
-        case events._StoppedEarly() as event:
+        case events.StoppedEarly() as event:
             return f"round {event.round} is the last, because {event.metric} no longer improves"
-        case events._BaselineTrained() as event:
+        case events.BaselineTrained() as event:
             return f"local baselines: round {event.round} of {event.rounds}"
         case events.ContinuedWithout() as event:
             return f"{event.user} chose to finish without waiting for {formatting.names(event.sites)}"
@@ -116,7 +116,7 @@ def print_warnings(summary: RunSummary) -> None:
             console.warn(line)
 
 
-def _print_evidence(summary: RunSummary) -> None:
+def print_evidence(summary: RunSummary) -> None:
     """Print a run's intervals and its comparison with the local baselines, if it has any."""
     if summary.evidence:
         from fl.report.evidence import tables

@@ -31,7 +31,7 @@ def fetch(client: Client | JournalRuns, run: RunDetail) -> QueryResult | None:
     return client.query_result(run.row.name)
 
 
-def _figures(client: Client | JournalRuns, run: RunDetail) -> dict[str, float]:
+def figures(client: Client | JournalRuns, run: RunDetail) -> dict[str, float]:
     """Return the main numbers of a run's result, if it has one. A query's unreadable result is only a warning."""
     try:
         answer = fetch(client, run)
@@ -45,7 +45,7 @@ def _figures(client: Client | JournalRuns, run: RunDetail) -> dict[str, float]:
 
 def show(query: QueryResult) -> None:
     """Print a result."""
-    _PRINTERS[query.question](query.result, [model.label for model in query.models])
+    PRINTERS[query.question](query.result, [model.label for model in query.models])
 
 
 def _print_readiness(found: Mapping[str, Any]) -> None:
@@ -89,9 +89,9 @@ def print_statistics(found: Mapping[str, Any]) -> None:
 def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
     """Print the pooled metrics of the labelled models, and the worst site if per-site metrics are available."""
     print_table(result.evaluation_table(found, labels))
-    for line in (result.describe_evaluation(found), *result._margin_notes(found), *result.undefined_notes(found)):
+    for line in (result.describe_evaluation(found), *result.margin_notes(found), *result.undefined_notes(found)):
         console.say(line)
-    intervals = result._intervals_of(found)
+    intervals = result.intervals_of(found)
     if intervals and any(model["metrics"] for model in found["models"]):
         from fl.report.evidence import tables
 
@@ -119,7 +119,7 @@ def print_notes(found: Mapping[str, Any]) -> None:
     """Print the privacy cost, omitted statistics, excluded sites and warnings of a result."""
     if privacy := result.privacy_note(found):
         console.say(privacy)
-    for line in data._exclusions(found):
+    for line in data.exclusions(found):
         console.say(line)
     if suppression := data.suppression(found):
         console.say(suppression)
@@ -137,7 +137,7 @@ def print_warnings(found: Mapping[str, Any]) -> None:
         console.warn(warning)
 
 
-_PRINTERS: Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], None]] = {
+PRINTERS: Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], None]] = {
     "analysis": lambda found, _: print_analysis(found),
     "evaluation": print_evaluation,
     "vote": lambda found, labels: print_vote(found, f"a vote on {labels[0]}"),

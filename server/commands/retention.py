@@ -112,7 +112,7 @@ def _delete(
         typer.confirm(f"Delete {subject} and free {_freed(new)}? This cannot be undone.", abort=True, err=True)
     results = []
     for deletion in planned:
-        results.append(deletion if dry_run else _within_rate_limit(delete, deletion.name))
+        results.append(deletion if dry_run else within_rate_limit(delete, deletion.name))
         if not as_json and (deletion.was_deleted or not dry_run):
             console.say(_outcome(results[-1]))
     if as_json:
@@ -121,7 +121,7 @@ def _delete(
         console.say(f"would delete {subject} and free {_freed(new)}")
 
 
-def _within_rate_limit(delete: Callable[[str], _Result], name: str) -> _Result:
+def within_rate_limit(delete: Callable[[str], _Result], name: str) -> _Result:
     """Wait when a long list exceeds ``access.writes_per_minute``."""
     while True:
         try:

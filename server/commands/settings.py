@@ -16,7 +16,7 @@ from fl.tasks.user_code.outline import Outline, of_source
 def outline(config: RunConfig, path: Path) -> Outline:
     """Read the task of the run file at ``path`` without importing it."""
     name = config.task["name"]
-    return of_source(name, plugins._task_files(name, path.resolve().parent, config.code))
+    return of_source(name, plugins.task_files(name, path.resolve().parent, config.code))
 
 
 def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) -> list[str]:
@@ -25,7 +25,7 @@ def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) ->
     task, written = outline(config, path), written_of(config)
     ineffective_keys.check_strategy(config, task)
     ineffective_keys.with_task_directions(config, task)  # refuses a best_by without a direction
-    lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
+    lines = [f"note: {note}"] if (note := privacy_defaults.describe(config.to_dict(), written)) else []
     if explains_defaults:
         lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]
     lines += [f"warning: {warning}" for warning in ineffective_keys.warnings(config, task, written)]

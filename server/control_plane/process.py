@@ -91,9 +91,9 @@ def run(home: Home) -> None:
         executor.recover()
         for name in recover.adopt(services.store, home.runs):
             log.info("adopted run %s, which was missing from the store", name)
-        uploaded_tasks._log_refusals(home)
+        uploaded_tasks.log_refusals(home)
         with liveness.long_step("wait for the other processes"):
-            while home._starting.exists():  # clients take an answer to mean that the whole centre is up
+            while home.starting.exists():  # clients take an answer to mean that the whole centre is up
                 stopped.wait(0.05)
         with liveness.long_step("migration"):  # only now, because SuperLink may have migrated its own database
             backfills.run_before_scheduler(services.store, home)
@@ -130,12 +130,12 @@ def run(home: Home) -> None:
             "controller": lambda ended: controller.run(ended, executor.tick),
             "certificate": certificate.keep,
             "standing": lambda ended: site_status.refresh_forever(
-                services.store, ended, publish_site, interval_s=home._interval_s
+                services.store, ended, publish_site, interval_s=home.interval_s
             ),
             "notifications": notifier.run,
             "retention": retention.run,
             "backfills": lambda ended: backfills.run_in_background(services.store, home, ended),
-            "history": Recorder(services.store, is_standby=home._standby.exists).run,
+            "history": Recorder(services.store, is_standby=home.standby.exists).run,
             "forecasts": ForecastRecorder(services.store, config.prices).run,
         }
         for name, work in workers.items():
@@ -291,7 +291,7 @@ class Certificate:
         every_s = min(REFRESH_EVERY_S, days * DAY_S / REFRESHES_PER_LIFETIME)
         due_at = time.monotonic() + every_s
         checked_stamps: list[int] = []
-        while not ended.wait(min(every_s, self._home._interval_s(_TICK_S))):
+        while not ended.wait(min(every_s, self._home.interval_s(_TICK_S))):
             stamps = checked_stamps
             if self.is_own:  # an operator replaces two files, which do not match in between
                 with contextlib.suppress(OSError):  # the periodic check reports it

@@ -22,7 +22,7 @@ from server.flower import fab
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control, FlowerRun
 
-PYPROJECT = signing._TASK_PYPROJECT
+PYPROJECT = signing.TASK_PYPROJECT
 JOURNAL_KEY = "journal"
 
 
@@ -47,7 +47,7 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
         files |= plugins.module_files(task, source, code=code)
         plugins.write_files(files, saved_modules)
     plugins.write_files(plugins.local_module_files(strategy, source), saved_modules)
-    return signing._task_bundle(files)
+    return signing.task_bundle(files)
 
 
 def submit_run(control: Control, journal: Path, app: bytes, *, secagg: Path, root: Path) -> int:

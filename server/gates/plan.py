@@ -14,20 +14,20 @@ from fl.config.unmasked import UNMASKED_MODEL_HINT
 from fl.errors import ConfigError
 from fl.metrics import CLIPPED_LOSS
 from fl.runfile import MeasureSection, PrivacySection, RunConfig
-from fl.tasks.registry.comparison import _split_categories, with_overrides
+from fl.tasks.registry.comparison import split_categories, with_overrides
 from fl.workflows import standardisation
 from server.gates import units
 from server.gates.queries import (
     DEFAULT_SCOPE,
     Scope,
     TrainedModel,
-    _with_intervals,
     as_query,
     check_has_test_set,
     check_same_split,
     check_same_task,
     masking_of,
     model_query,
+    with_intervals,
     with_metric_limits,
 )
 from server.settings.gate import Gate
@@ -83,7 +83,7 @@ def plan(
     runs = {}
     if gate.sites or gate.worst_site or baseline:
         compared = [model, baseline] if baseline else [model]
-        intervals = gate._needs_interval("sites") or (baseline is not None and gate._needs_interval("against"))
+        intervals = gate.needs_interval("sites") or (baseline is not None and gate.needs_interval("against"))
         runs[EVALUATION] = model_query(
             "evaluation", compared, sites=sites, secagg=secagg, scope=scope, unattended=unattended, intervals=intervals
         )
@@ -137,14 +137,14 @@ def _until_deadline(query: RunConfig) -> RunConfig:
     return dataclasses.replace(query, round=dataclasses.replace(rounds, linger_s=deadline_s))
 
 
-def _with_split_of(config: RunConfig, baseline: TrainedModel) -> RunConfig:
+def with_split_of(config: RunConfig, baseline: TrainedModel) -> RunConfig:
     """Make a run hold out its baseline's rows, if the categories that the baseline found decided them."""
     task, finds_categories = config.task, config.data and config.data.categories == "found"
     if not finds_categories or config.run.initial_model or task.get("group") or "split_categories" in task:
         return config
     with ArrayFile(Path(baseline.row.path)) as file:
-        split = _split_categories(with_overrides(baseline.run_file["task"], standardisation.of_model(file)))
-    if split == _split_categories(task):
+        split = split_categories(with_overrides(baseline.run_file["task"], standardisation.of_model(file)))
+    if split == split_categories(task):
         return config
     return dataclasses.replace(config, task={**task, "split_categories": [split]})
 
@@ -203,8 +203,8 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
         # This applies the rules of differential privacy for queries.
         measure = load(MeasureSection, {"question": question, "models": ["model"]})
         query = as_query(config, question, measure, sites=(), secagg=secagg)
-        if gate._needs_interval("sites") or gate._needs_interval("against"):
-            _with_intervals(query)
+        if gate.needs_interval("sites") or gate.needs_interval("against"):
+            with_intervals(query)
 
 
 def _check_analysis(gate: Gate, config: RunConfig, subject: str) -> None:

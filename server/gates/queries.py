@@ -187,7 +187,7 @@ def model_query(
     if query.privacy:
         query = with_metric_limits(query, renamed_limits(query.privacy.metric_limits))
     has_intervals = config._asks_for_intervals if intervals is None else intervals
-    return _with_intervals(query) if has_intervals and question == "evaluation" else query
+    return with_intervals(query) if has_intervals and question == "evaluation" else query
 
 
 def with_metric_limits(query: RunConfig, limits: dict[str, float]) -> RunConfig:
@@ -196,7 +196,7 @@ def with_metric_limits(query: RunConfig, limits: dict[str, float]) -> RunConfig:
     return dataclasses.replace(query, privacy=dataclasses.replace(query.privacy, metric_limits=limits))
 
 
-def _with_intervals(query: RunConfig) -> RunConfig:
+def with_intervals(query: RunConfig) -> RunConfig:
     """Return an evaluation that also asks for intervals; raises ``ConfigError`` if it is private."""
     if query.privacy:
         raise ConfigError(

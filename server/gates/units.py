@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fl.config.task_specs import spec_of
-from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
+from fl.metrics.thresholds import CORRECTED_LOSS, loss_correction
 from fl.runfile import RunConfig
 
 Evaluated = Mapping[str, Any]
@@ -26,12 +26,12 @@ def correction(model: Evaluated) -> float:
     unit = model.get("loss_unit", {})
     if not (unit.get("is_computed") and unit.get("is_mse")):
         return 1.0
-    return _loss_correction(model["metrics"], model["rows"])
+    return loss_correction(model["metrics"], model["rows"])
 
 
 def centre_correction(metrics: Mapping[str, float | None]) -> float | None:
     """Return the factor for the loss at the centre, if the run found ``target_std`` inflated for the centre's data."""
-    loss, corrected = metrics.get("loss"), metrics.get(_CORRECTED_LOSS)
+    loss, corrected = metrics.get("loss"), metrics.get(CORRECTED_LOSS)
     return corrected / loss if loss and corrected else None
 
 

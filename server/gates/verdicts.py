@@ -16,7 +16,7 @@ from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting, result
 from fl.report.evidence import tables
 from fl.system.text import counted
-from fl.workflows.analytics import _OWN_UNITS
+from fl.workflows.analytics import OWN_UNITS
 from server.gates import units
 from server.gates.coverage import Coverage, lacking, without_value
 from server.gates.plan import EVALUATION, VOTE
@@ -80,8 +80,8 @@ def judge(
     warnings = [warning for warning in found.get("warnings", ()) if not has_tag(warning, Tag.OWN_UNITS)]
     for where, name, bound in gate.bounds():
         verdict = _verdict(model, models, where, name, bound, has_units)
-        if gate._needs_interval(where, name):
-            verdict = _with_interval(verdict, bound, result._intervals_of(found))
+        if gate.needs_interval(where, name):
+            verdict = _with_interval(verdict, bound, result.intervals_of(found))
         if where != "centre":
             verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
         if where != "centre" and verdict.words != NO_BASELINE:
@@ -224,7 +224,7 @@ def _verdict(
     other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
     if name in ("loss", CLIPPED_LOSS):
         if not (has_units and (factors := units.to_baseline(*models))):
-            return dataclasses.replace(failed, words=f"not comparable ({_OWN_UNITS})")
+            return dataclasses.replace(failed, words=f"not comparable ({OWN_UNITS})")
         value, other = value * factors[0], other * factors[1]
     noise = noise and math.hypot(noise, models[1]["noise"].get(name, 0.0))
     return _with_value(failed, bound, value - other, noise=noise, magnitude=max(abs(value), abs(other)))

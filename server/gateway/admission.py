@@ -60,7 +60,7 @@ class Admission:
         remote_store: Store | None = None,
     ) -> None:
         self.registry = registry
-        self._config, self._nodes, self._counters = config, nodes, counters
+        self._config, self.nodes, self._counters = config, nodes, counters
         self._lookups = Lookups(registry, remote_store, self._count_change) if remote_store else None
         self._limits: dict[str, SiteLimits] = {}
         self._last_error = ""
@@ -129,7 +129,7 @@ class Admission:
             await self._deny(context, err)
         except FLError as err:  # without the store, revocations cannot be checked, so all sites must retry
             self._log(err.message)
-            self._nodes.record_contact(der)
+            self.nodes.record_contact(der)
             self.failed_at = time.monotonic()
             await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
         self._last_error = ""
@@ -149,7 +149,7 @@ class Admission:
             limits.leave()
             self._counters.refused += 1
             await abort(context, *refusal)
-        node = self._nodes.of(admitted, der)
+        node = self.nodes.of(admitted, der)
         node.open_calls += 1
         node.connected_at, node.is_offline = time.monotonic(), False
         if not (is_file and node.peer):
@@ -181,7 +181,7 @@ class Admission:
         await abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal.message)
 
     def _without_handshake(self, admitted: Admitted) -> Refusal | None:
-        node = self._nodes.by_site(admitted.site)
+        node = self.nodes.by_site(admitted.site)
         return None if node and node.revision else (grpc.StatusCode.UNAVAILABLE, "the connection has had no handshake")
 
     async def readmit(self, der: bytes) -> tuple[Admitted, Node]:
@@ -192,7 +192,7 @@ class Admission:
             StorageError: If the store is unavailable.
         """
         admitted = await self.authenticate(der)
-        return admitted, self._nodes.of(admitted, der)
+        return admitted, self.nodes.of(admitted, der)
 
     async def throttle(self, site: str) -> None:
         """Count a frame of an admitted stream as a call, and wait until the site's rate limit allows it."""

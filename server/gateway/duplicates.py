@@ -28,7 +28,7 @@ import grpc
 
 from fl.errors import RefusedError
 from fl.link import keepalive
-from fl.link.waits import _DUPLICATE
+from fl.link.waits import DUPLICATE
 from server.gateway.nodes import Nodes
 from server.gateway.site_registry import SiteRegistry
 from server.registry.sites import Admitted
@@ -111,7 +111,7 @@ class Duplicates:
             if is_duplicate:
                 log.warning("site %s: admitting the machine at %s, because the other one is gone", site, address[0])
             if links.peers and not self._is_offline(site):
-                keepalive._close_connections(links.peers - {address})
+                keepalive.close_connections(links.peers - {address})
             links.kept, links.peers, links.report = instance, set(), ""
             links.others.pop(instance, None)
             self._update(site, links)
@@ -138,7 +138,7 @@ class Duplicates:
         if (links := self._sites.get(site)) is None or links.duplicate is None:
             return ""
         return (
-            f"{_DUPLICATE}, from {links.duplicate[0]}, and is refused; stop the copy, and enrol it as a new site. "
+            f"{DUPLICATE}, from {links.duplicate[0]}, and is refused; stop the copy, and enrol it as a new site. "
             f"If it is not yours, ask the operator for: fl server site revoke {site}"
         )
 
@@ -163,7 +163,7 @@ class Duplicates:
             if is_duplicate and links.vacant_at is None:
                 links.vacant_at = time.monotonic()
             return is_duplicate and time.monotonic() - (links.vacant_at or 0.0) < TAKEOVER_S
-        return is_duplicate or keepalive._silence_s(links.peers - {address}) < ALIVE_S
+        return is_duplicate or keepalive.silence_s(links.peers - {address}) < ALIVE_S
 
     def _refuse(self, site: str, links: _Links, instance: str, host: str, *, is_duplicate: bool) -> Refusal:
         now = time.monotonic()
@@ -177,7 +177,7 @@ class Duplicates:
             return grpc.StatusCode.UNAVAILABLE, "another link of this site is still connected; waiting for it to stop"
         self._update(site, links)
         return grpc.StatusCode.PERMISSION_DENIED, (
-            f"{_DUPLICATE}, and was connected first; keep the one whose fl site status shows no gap in its egress "
+            f"{DUPLICATE}, and was connected first; keep the one whose fl site status shows no gap in its egress "
             "log, stop the other, and restart this one if it is kept; delete neither state directory"
         )
 

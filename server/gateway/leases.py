@@ -46,7 +46,7 @@ class Leases:
         changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._config, self._nodes, self._beat, self._end, self._changed = config, nodes, beat, end, changed
-        self._is_standby: Callable[[], bool] = lambda: False
+        self.is_standby: Callable[[], bool] = lambda: False
         """Returns whether SuperLink is stopped. The leases then do not expire, and a heartbeat would start it."""
         self._bucket = TokenBucket(config.heartbeats_per_s, 4 * config.heartbeats_per_s)
 
@@ -99,7 +99,7 @@ class Leases:
 
     async def _renew(self, node: Node, *, is_online: bool) -> None:
         interval_s = self.interval_s
-        if not ((is_online and self._is_standby()) or await self._beat(node, interval_s)):
+        if not ((is_online and self.is_standby()) or await self._beat(node, interval_s)):
             node.renew_at = time.monotonic() + RETRY_S
         else:
             self.activated(node, interval_s)

@@ -104,7 +104,7 @@ class Gateway:
             home / "files",
             lambda run_id: study_of(store, run_id) if store else Study(),
         )
-        self._is_standby = self._calls.leases._is_standby = Home(home)._standby.exists
+        self._is_standby = self._calls.leases.is_standby = Home(home).standby.exists
         self._calls.notices.revoked = registry.revoked
         self._releases = ReleaseDelivery(store, Home(home))
         self.ports: list[int] = []

@@ -69,7 +69,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._kept_work = KeptWork(store, calls.router)
         self._uploads = stripes.Uploads()
         self._clocks = Clocks()
-        self.duplicates = Duplicates(admission._nodes, admission.registry)
+        self.duplicates = Duplicates(admission.nodes, admission.registry)
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
         """Compare revisions and clocks. This is the first call on a connection."""
@@ -79,7 +79,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         )
 
         async def check(admitted: Admitted) -> Refusal | None:
-            was_refused = any(key == waits._DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
+            was_refused = any(key == waits.DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
             duplicate = self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
             return duplicate or await self._check_release(admitted, revision, release, request.protocol)
 
@@ -251,7 +251,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             log.error("%s", err.message)
         if not (is_too_old or is_route_refused):
             return None
-        if (node := self._admission._nodes.by_site(admitted.site)) and node.revision:
+        if (node := self._admission.nodes.by_site(admitted.site)) and node.revision:
             self._greet(node, 0, "")
         reason = handshake.for_owner(revision, release) if is_too_old else ROUTE_REFUSAL
         return grpc.StatusCode.PERMISSION_DENIED, reason

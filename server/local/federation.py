@@ -308,7 +308,7 @@ class LocalFederation:
 
     def _start_forks(self, stack: contextlib.ExitStack) -> None:
         env = environment(home=self.server.superlink / "flower", extra=ONE_THREAD)
-        env[fork_server._MODULES_ENV_VAR] = " ".join(PRELOADED_MODULES)
+        env[fork_server.MODULES_ENV_VAR] = " ".join(PRELOADED_MODULES)
         if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):  # as a runner does, before torch first allocates
             env.setdefault("THP_MEM_ALLOC_ENABLE", "1")
         portable.raise_open_file_limit()  # forks have the server's limits
@@ -414,7 +414,7 @@ class LocalFederation:
         return len(self.sites) == len(names) and all(nodes[name].status == "online" for name in names)
 
     def _wait(self, until: Callable[[], bool], what: str, tick_s: float = TICK_S) -> None:
-        supervisor._wait(self._group, until, what, self._say, tick_s)
+        supervisor.wait(self._group, until, what, self._say, tick_s)
 
     def _site_home(self, name: str) -> Path:
         return self.home / "sites" / name

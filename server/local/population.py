@@ -49,7 +49,7 @@ def with_sites(
     has_tables = "population" in tables or "split" in tables
     if not (may_hold_sites or has_tables):
         return config
-    dataset = shards._dataset(config)
+    dataset = shards.shared_dataset(config)
     has_folders = bool(may_hold_sites) and _holds_sites(dataset, ":" in config.task, say)
     if not (has_folders or has_tables):
         return config

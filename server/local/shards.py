@@ -63,7 +63,7 @@ def site_names(config: ShardsConfig) -> list[str]:
         TaskError, ConfigError: If the column cannot name sites.
     """
     assert config.site_column is not None
-    return list(_dataset(config).partition_by(config.site_column))
+    return list(shared_dataset(config).partition_by(config.site_column))
 
 
 def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
@@ -80,7 +80,7 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
         TaskError: If the data cannot be read, or the task cannot partition it.
         ConfigError: If the task does not exist, or the split does not fit the data.
     """
-    dataset = _dataset(config)
+    dataset = shared_dataset(config)
     if config.sites:
         parts = [site.examples for site in config.sites if site.examples is not None]
     elif config.site_column is not None:
@@ -94,7 +94,7 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
     return [len(part) for part in parts]
 
 
-def _dataset(config: ShardsConfig) -> SharedDataset:
+def shared_dataset(config: ShardsConfig) -> SharedDataset:
     from fl.tasks import registry
     from fl.tasks.data.shared_dataset import SharedDataset
     from fl.tasks.registry.naming import check_deployable

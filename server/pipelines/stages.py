@@ -100,7 +100,7 @@ class Stages:
             config = dataclasses.replace(config, run=dataclasses.replace(config.run, initial_model=parent.row.path))
         if baseline := self._baseline():  # fail now, and not after the training
             plan.check_baseline(config, baseline)
-            config = plan._with_split_of(config, baseline)
+            config = plan.with_split_of(config, baseline)
         self._submit(config, "train", self._config.sites)
 
     def _take_model(self, runs: Mapping[str, Run]) -> None:

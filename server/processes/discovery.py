@@ -116,7 +116,7 @@ def acquire_lock(path: Path, *, hint: str) -> Lock:
             return lock
 
 
-def _is_locked(home: Path) -> bool:
+def is_locked(home: Path) -> bool:
     """Return whether another live process has a state directory's lock. Trying the lock could make it fail to start."""
     return (pid := _holder(home / "lock")) != os.getpid() and _is_alive(pid)
 

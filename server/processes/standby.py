@@ -1,7 +1,7 @@
 """Stops SuperLink, its executor and the fork server while the centre has no run, and starts them on demand.
 
 Meanwhile the supervisor listens on SuperLink's port. The first connection starts SuperLink, which inherits the socket
-as with inetd, so a caller notices only a delay. The file ``Home._standby`` tells the gateway to skip its routine calls,
+as with inetd, so a caller notices only a delay. The file ``Home.standby`` tells the gateway to skip its routine calls,
 such as the nodes' heartbeats, and the nodes' leases are extended by the time for which SuperLink was stopped.
 """
 
@@ -38,7 +38,7 @@ class Standby(Closing):
     def __init__(self, group: Group, home: Home, after_s: float, say: Callable[[str], None]) -> None:
         self._group, self._home, self._say = group, home, say
         # Only fedfleet's launcher of SuperLink can inherit the socket.
-        has_launcher = superlink._is_patched(group.children[superlink.SUPERLINK].env)
+        has_launcher = superlink.is_patched(group.children[superlink.SUPERLINK].env)
         self._after_s = after_s if has_launcher else 0.0
         self._names = [name for name in (superlink.EXECUTOR, superlink.FORKS) if name in group.children]
         self._listening: socket.socket | None = None
@@ -72,7 +72,7 @@ class Standby(Closing):
             return False
         self._checked_at = now
         try:
-            num_tasks, unfinished = database._tasks(self._home.superlink_database)
+            num_tasks, unfinished = database.tasks(self._home.superlink_database)
         except StorageError:
             return False
         if unfinished or num_tasks != self._num_tasks or not self._is_up:  # its caller may still be waiting
@@ -83,13 +83,13 @@ class Standby(Closing):
     def _stop(self) -> None:
         self._busy_at = self._stopped_at = time.monotonic()
         try:
-            self._home._standby.touch(0o600)
+            self._home.standby.touch(0o600)
         except OSError:  # the disk is full
             return
         for name in (*self._names, superlink.SUPERLINK):
             self._group.suspend(name)
         with contextlib.suppress(OSError, StorageError):
-            if not database._tasks(self._home.superlink_database)[1]:  # otherwise a run has just been submitted
+            if not database.tasks(self._home.superlink_database)[1]:  # otherwise a run has just been submitted
                 self._listening = socket.create_server((superlink.HOST, self._port), backlog=BACKLOG)
                 self._say("standby: SuperLink is stopped until it is needed")
                 return
@@ -99,7 +99,7 @@ class Standby(Closing):
         self._busy_at, self._is_up = time.monotonic(), False
         with contextlib.suppress(StorageError):  # the nodes are then offline until their next heartbeats
             leases.extend_node_leases(self._home.superlink_database, self._busy_at - self._stopped_at)
-        self._home._standby.unlink(missing_ok=True)
+        self._home.standby.unlink(missing_ok=True)
         self._say("starting SuperLink")
         if self._listening is None:
             self._group.resume(superlink.SUPERLINK)

@@ -58,7 +58,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         ProcessError: If it cannot be started.
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if _is_patched(env):
+    if is_patched(env):
         program = fork_server.forked_command(supervision.script(_write_launcher(home, "flower-superlink")))
     else:
         program = supervision.python("fl.flower.wire.superlink", supervision.program("flower-superlink"))
@@ -120,11 +120,11 @@ def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, 
     return {
         task_token.LAUNCHER_ENV_VAR: str(_write_launcher(home, "flwr-serverapp")),
         "FEDFLEET_RUN_FOLDERS": str(folders.resolve()),
-        "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05" if _is_patched(env) else "1",  # patched, each poll is a long poll
+        "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05" if is_patched(env) else "1",  # patched, each poll is a long poll
     }
 
 
-def _is_patched(env: Mapping[str, str]) -> bool:
+def is_patched(env: Mapping[str, str]) -> bool:
     value = env.get(UNPATCHED) or "0"
     if value not in ("0", "1"):
         raise ConfigError(f"{UNPATCHED} is {value!r}, must be 0 or 1", hint=f"export {UNPATCHED}=1")

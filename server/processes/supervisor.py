@@ -65,11 +65,11 @@ def start(group: Group, home: Home, *, say: Callable[[str], None], own_fork_serv
         ConfigError: If the state directory is not initialised.
         ProcessError: If a process keeps crashing, or is not ready in time.
     """
-    _start(group, home, say=say, own_fork_server=own_fork_server)
+    start_processes(group, home, say=say, own_fork_server=own_fork_server)
     return home.connect()
 
 
-def _start(
+def start_processes(
     group: Group,
     home: Home,
     *,
@@ -84,8 +84,8 @@ def _start(
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
     keys = home.superlink / "keys"
     home.superlink.mkdir(mode=0o700, exist_ok=True)
-    home._standby.unlink(missing_ok=True)
-    for path in (keys, home.superlink / "reach.json", home.socket, home._standby, home._starting):
+    home.standby.unlink(missing_ok=True)
+    for path in (keys, home.superlink / "reach.json", home.socket, home.standby, home.starting):
         group.erase(path)
     files = certificates.create(keys)
     port = ports.free_port(reserve=True)
@@ -98,16 +98,16 @@ def _start(
     has_unfinished = _has_unfinished(home)
     if with_control_plane and not has_unfinished:
         with contextlib.suppress(OSError):  # on a full disk, it may listen a moment early
-            home._starting.touch(0o600)
+            home.starting.touch(0o600)
         start_control_plane(group, home)
 
     def ready() -> bool:
         return superlink.is_healthy(port, files.ca) and gateway.is_ready(home.path)
 
-    _wait(group, ready, "the start of SuperLink and gateway", say)
+    wait(group, ready, "the start of SuperLink and gateway", say)
     if has_unfinished:
         with home.connect() as control:
-            _wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
+            wait(group, lambda: _stop_unfinished(control), "the list of earlier runs", say)
         if with_control_plane:
             start_control_plane(group, home)
     if own_fork_server or fork_server.SOCKET_ENV_VAR not in env:
@@ -118,17 +118,17 @@ def _start(
     env[log_records.SERVERAPP_LOG_ENV_VAR] = str(logs(home)[SERVERAPP].resolve())
     group.rotate(logs(home)[SERVERAPP])
     superlink.start_executor(group, home=home.superlink, port=port, files=files, env=env)
-    home._starting.unlink(missing_ok=True)
+    home.starting.unlink(missing_ok=True)
 
 
 def _has_unfinished(home: Home) -> bool:
     try:
-        return bool(database._tasks(home.superlink_database)[1])
+        return bool(database.tasks(home.superlink_database)[1])
     except StorageError:  # SuperLink migrates an old database, or reports a damaged one
         return True
 
 
-def _wait(
+def wait(
     group: Group, until: Callable[[], bool], what: str, say: Callable[[str], None], tick_s: float = TICK_S
 ) -> None:
     """Wait for a step of the start-up, and repeat calls that get no answer. A busy computer is slow, not broken.
@@ -195,7 +195,7 @@ def wait_for_control_plane(group: Group, home: Home, *, say: Callable[[str], Non
         ProcessError: If the process keeps crashing, or is not ready in time.
     """
     facts = home.path / "control.json"
-    _wait(group, facts.exists, "the start of the control plane", say)
+    wait(group, facts.exists, "the start of the control plane", say)
     return str(json.loads(facts.read_text(encoding="utf-8"))["url"])
 
 
@@ -232,7 +232,7 @@ class ExecutorWatch:
         passed_s = min(now - self._checked_at, 2 * CHECK_INTERVAL_S)  # the host may have been suspended
         self._checked_at = now
         try:
-            _, unfinished = database._tasks(child.log.with_name(superlink.DATABASE))
+            _, unfinished = database.tasks(child.log.with_name(superlink.DATABASE))
         except StorageError:
             return []
         pending = {task for task, is_pending in unfinished.items() if is_pending}
@@ -260,4 +260,4 @@ class ExecutorWatch:
             return False
         is_new = time.monotonic() - executor.started_at < READY_WITHIN_S
         is_importing = is_new and process_states.is_busy(executor.process.pid)
-        return is_importing or not self._group._answers[superlink.SUPERLINK].is_answering
+        return is_importing or not self._group.answers[superlink.SUPERLINK].is_answering

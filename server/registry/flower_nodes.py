@@ -80,7 +80,7 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
     return lines
 
 
-def _is_current(registry: Registry) -> bool:
+def is_current(registry: Registry) -> bool:
     """Return whether the last ``sync`` has applied every change of the registry."""
     to_register, to_unregister = _wanted(registry)
     return not to_unregister and all(key.node_id is not None for key, _ in to_register)

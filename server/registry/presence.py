@@ -17,7 +17,7 @@ from server.store.tables import GatewayHeartbeat, Site
 
 OFFLINE_AFTER_S = 60.0
 """Time without contact after which a site is not online. The gateway records a connected site more often."""
-HEARTBEAT_S, _STANDBY_HEARTBEAT_S = 10.0, 15.0
+HEARTBEAT_S, STANDBY_HEARTBEAT_S = 10.0, 15.0
 GATEWAY_DOWN_AFTER_S = 30.0
 """Age of the heartbeat at which the gateway counts as down."""
 RECONNECT_S = 90.0

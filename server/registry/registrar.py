@@ -142,7 +142,7 @@ class Registrar(Closing):
 
     def heartbeat(self) -> None:
         """Record that the gateway is serving sites."""
-        self.registry.heartbeat(is_standby=self.home._standby.exists())
+        self.registry.heartbeat(is_standby=self.home.standby.exists())
 
     def load_marks(self, number: int) -> str:
         """Return the highest marks that a site has reported, as JSON."""
@@ -271,7 +271,7 @@ class Registrar(Closing):
                         log.error("%s", err.message)
 
     def _renew_roster(self) -> None:
-        if self.rosters._is_due(self.config.enrolment.roster_days):
+        if self.rosters.is_due(self.config.enrolment.roster_days):
             with self._lock:
                 for line in self._update_roster():
                     log.info("%s", line)
@@ -294,9 +294,9 @@ class Registrar(Closing):
         return [message] if message else []
 
     def _sync(self) -> list[str]:
-        is_in_standby = self.home._standby.exists()
+        is_in_standby = self.home.standby.exists()
         try:
-            if is_in_standby and flower_nodes._is_current(self.registry):
+            if is_in_standby and flower_nodes.is_current(self.registry):
                 return []  # a call would start SuperLink
             with self._connect() as control:
                 return flower_nodes.sync(self.registry, control)

@@ -125,7 +125,7 @@ class Rosters:
         """
         with self._locked():
             current = self.current()
-            draft = self._draft(current, identities())
+            draft = self.draft(current, identities())
             is_unchanged = current is not None and current.version == draft.version and current.sites == draft.sites
             if current and is_unchanged and not self._needs_renewal(current, days):
                 self.draft_file.unlink(missing_ok=True)
@@ -169,7 +169,7 @@ class Rosters:
         write_atomic(self.directory / MIN_VERSION, f"{int(now_s)}\n")
         self.draft_file.unlink(missing_ok=True)
 
-    def _draft(self, current: Roster | None, identities: Mapping[str, bytes]) -> Roster:
+    def draft(self, current: Roster | None, identities: Mapping[str, bytes]) -> Roster:
         """Return the unsigned successor of a roster. Signing increments its version and sets its dates."""
         version = max(current.version if current else 0, self._min_version())
         sites = merge(current.sites if current else {}, identities, version + 1)
@@ -183,7 +183,7 @@ class Rosters:
             life_s = max(life_s, days * DAY_S)
         return not roster.issued_s - CLOCK_TOLERANCE_S <= time.time() < roster.expires_s - life_s / 3
 
-    def _is_due(self, days: int) -> bool:
+    def is_due(self, days: int) -> bool:
         """Return whether time alone requires an ``update``: a new signature, or a draft for the key's holder."""
         current = self.current()
         if current is None or not self._needs_renewal(current, days):

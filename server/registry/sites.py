@@ -200,7 +200,7 @@ class Registry:
     def heartbeat(self, *, is_standby: bool = False) -> None:
         """Record that the gateway is serving sites. ``flush`` stores it every few seconds."""
         self._is_gateway_running = True
-        self._heartbeat_every_s = presence._STANDBY_HEARTBEAT_S if is_standby else presence.HEARTBEAT_S
+        self._heartbeat_every_s = presence.STANDBY_HEARTBEAT_S if is_standby else presence.HEARTBEAT_S
 
     def count(self, site: str, run_id: int, *, up: int, down: int, calls: int) -> None:
         """Add bytes and calls to a site's traffic in a run (0: outside any run). ``flush`` stores them."""
@@ -225,7 +225,7 @@ class Registry:
             return
         is_routine = not (marks or disconnected or any(run for _, run in counts))  # sites report again within a minute
         try:
-            with self.store._routine(is_routine), self.store.write() as session:
+            with self.store.routine(is_routine), self.store.write() as session:
                 site_ids = seen.keys() | disconnected.keys() | {site for site, _ in counts}
                 rows = {site.id: site for site in session.scalars(select(Site).where(Site.id.in_(site_ids)))}
                 serving = set(session.scalars(select(Served.site).distinct()))

@@ -58,7 +58,7 @@ class Deleter:
         """
         with self._store.read() as session:
             run = self._deletable_run(session, name)
-            models = _models_of(session, run)
+            models = models_of(session, run)
         return describe_run(self._home, run, models)
 
     def delete_run(self, actor: Actor, name: str, now_s: float) -> Deletion:
@@ -69,7 +69,7 @@ class Deleter:
         """
         with self._store.read() as session:
             run = self._deletable_run(session, name)
-            models = _models_of(session, run)
+            models = models_of(session, run)
             children = references.warm_started_runs(session, references.paths_of_run(run.name))
         deletion = describe_run(self._home, run, models)
         with self._writing():
@@ -81,7 +81,7 @@ class Deleter:
             run.is_purged = False
             if run.state == DELETED:
                 return deletion
-            if not {model.number for model in _models_of(session, run)} <= set(deletion.kept_models):
+            if not {model.number for model in models_of(session, run)} <= set(deletion.kept_models):
                 raise BusyError(f"run {run.name} registered a model just now", hint="repeat the command")
             model_cards.record(session, run, self._home.runs / run.name)
             facts = {"project": run.project, "freed_bytes": deletion.freed_bytes, "kept_models": deletion.kept_models}
@@ -132,7 +132,7 @@ class Deleter:
         if run.state not in FINISHED:
             raise BusyError(f"{subject}: it is {run.state}", hint=f"fl run stop {run.name}")
         self._check_tag(run, f"{subject}: it")
-        paths = references.paths_of_run(run.name, [model.number for model in _models_of(session, run)])
+        paths = references.paths_of_run(run.name, [model.number for model in models_of(session, run)])
         self._check_unused(session, paths, subject)
         return run
 
@@ -197,5 +197,5 @@ def describe_model(home: Home, model: Model, run: Run) -> Deletion:
     )
 
 
-def _models_of(session: Session, run: Run) -> Sequence[Model]:
+def models_of(session: Session, run: Run) -> Sequence[Model]:
     return session.scalars(select(Model).where(Model.run == run.number).order_by(Model.number)).all()

@@ -200,7 +200,7 @@ class _Copies:
             yield f"downloads and exports by {', '.join(users)}"
         for child in self._children:
             source = Path(state_directory.expand(references.initial_model_of(child), self._home.root))
-            if os.path.isfile(source) and not self._home._manages(source):
+            if os.path.isfile(source) and not self._home.manages(source):
                 yield f"{source} on the centre's host, from which run {child.name} started"
         yield "earlier backups may still hold it, except the scheduled ones in the directories that the centre writes"
         yield "the model caches of the sites that trained or evaluated it"

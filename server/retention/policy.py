@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from server.home import Home
 from server.retention import references
-from server.retention.deletion import _models_of, describe_model, describe_run
+from server.retention.deletion import describe_model, describe_run, models_of
 from server.scheduler.states import DELETED, FINISHED
 from server.settings.retention import RetentionConfig
 from server.store.tables import Model, Run
@@ -72,7 +72,7 @@ def preview(
     models = expired_models(session, policy, now_s, visible, frozenset(runs))
     deletions = []
     for run in (session.scalars(select(Run).where(Run.name == name)).one() for name in runs[:limit]):
-        kept = _models_of(session, run)
+        kept = models_of(session, run)
         deletions.append(describe_run(home, run, [model for model in kept if model.number not in models]))
     for model in (session.get_one(Model, number) for number in models[: limit - len(deletions)]):
         deletions.append(describe_model(home, model, session.get_one(Run, model.run)))

@@ -17,7 +17,7 @@ from fl.system.files import state_directory
 from server.home import Home
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
 from server.store import erased_mark, model_parents
-from server.store.model_files import _deleted_origin_of, origin_of
+from server.store.model_files import deleted_origin_of, origin_of
 from server.store.tables import Alias, Execution, Model, Pipeline, Rollout, Run, StageRun
 from server.store.uploaded_files import project_of
 from server.views.page import Visible
@@ -94,7 +94,7 @@ def follow_moved_models(session: Session, home: Home, config: RunConfig, base: P
             return path
         is_checkpoint = (base / path).resolve().is_relative_to(home.runs.resolve())
         is_visible = visible is None or origin.run.project in visible
-        if is_visible and home._manages(base / path):
+        if is_visible and home.manages(base / path):
             erased_mark.check(session, origin.model)
         return str(home.models.resolve() / f"{origin.model}.safetensors") if is_checkpoint and is_visible else path
 
@@ -122,7 +122,7 @@ def check_models_exist(session: Session, home: Home, run: Run) -> None:
         if project_of(home.models, path) and not path.is_file():
             raise ConfigError(f"the run needs the upload {path.name[:12]}, which was deleted", hint="submit it again")
         is_deleted_checkpoint = path.is_relative_to(home.runs.resolve()) and origin and origin.run.state == DELETED
-        if is_deleted_checkpoint or (path.parent == home.models.resolve() and _deleted_origin_of(session, stored)):
+        if is_deleted_checkpoint or (path.parent == home.models.resolve() and deleted_origin_of(session, stored)):
             raise ConfigError(
                 f"the run needs {stored[:200]}, which was deleted",
                 hint="submit it again, with a model of fl model list",
@@ -132,7 +132,7 @@ def check_models_exist(session: Session, home: Home, run: Run) -> None:
 def _check_not_erased(session: Session, home: Home, run: Run) -> None:
     for stored in filter(None, (initial_model_of(run), *(run.run_file.get("measure") or {}).get("models", ()))):
         origin = origin_of(session, stored)
-        if origin and origin.model and home._manages(Path(state_directory.expand(stored, home.root))):
+        if origin and origin.model and home.manages(Path(state_directory.expand(stored, home.root))):
             erased_mark.check(session, origin.model)
     if digest := model_parents.initial_digest(session, run):
         # Only in the run's project, because a refusal would reveal another project's model.

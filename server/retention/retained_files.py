@@ -33,12 +33,12 @@ def model_files(home: Home, number: int) -> list[Path]:
 
 def kept_code(home: Home, run: str) -> Path:
     """Return the directory with the custom task of a run that was deleted, or restored without its journal."""
-    return home._kept_code / run
+    return home.kept_code / run
 
 
 def code_files(journal: Path) -> list[Path]:
     """Return the files of a run's custom code, with which sites evaluate its models."""
-    return snapshot._code_files(journal)
+    return snapshot.code_files(journal)
 
 
 def keep_models(home: Home, run: str, models: Collection[Model]) -> None:

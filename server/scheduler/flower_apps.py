@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fl.errors import FLError, InputError, StorageError, UnreachableError
-from fl.flower.wire.control import _FailedError
+from fl.flower.wire.control import FailedError
 from server.scheduler import space
 from server.scheduler.app_submissions import AppSubmissions, find_flower_run
 from server.scheduler.launches import Launches
@@ -99,7 +99,7 @@ class Apps:
             started = self._submissions.submit(run)
         except UnreachableError as err:
             self._transitions.move(run, "died", err.message)
-        except (_FailedError, StorageError) as err:  # as on a full disk
+        except (FailedError, StorageError) as err:  # as on a full disk
             failed_s = self._failed_s[run.number] = [*failed_s, self._now()]
             has_timed_out = failed_s[-1] - failed_s[0] >= space.wait_s(run)
             self._transitions.move(run, "fail" if has_timed_out else "died", err.message)

@@ -109,7 +109,7 @@ class JournalSummary:
                 self.phases.add(event.phase)
             case events.RunStarted():
                 self.started_line, self.ended, self.waiting = record.seq, None, None
-            case events._RunWaiting() as event:
+            case events.RunWaiting() as event:
                 self.waiting = dataclasses.asdict(event) | {"since_s": record.time.timestamp()} if event.cause else None
             case events.RunSuspended():
                 self.suspended_line, self.ended = record.seq, None

@@ -46,7 +46,7 @@ from sqlalchemy.orm import Session
 
 from fl.causes import Cause
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
-from fl.flower.wire.control import Control, FlowerRun, _FailedError
+from fl.flower.wire.control import Control, FailedError, FlowerRun
 from fl.flower.wire.retries import is_refused_start
 from fl.journal import events, live
 from fl.journal.app_run import AppRun, discard_replay
@@ -85,7 +85,7 @@ KILL_AFTER_S = 30.0
 MAX_CRASHES = 6
 """A run fails after this many crashes without progress in between."""
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
-_SUPERLINK_ERRORS = (UnreachableError, _FailedError)
+_SUPERLINK_ERRORS = (UnreachableError, FailedError)
 
 # Building a statement takes longer than executing it, and every tick needs these.
 _ACTIVE_RUNS = select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)
@@ -205,7 +205,7 @@ class Controller:
         """Sleep until the next tick, a ``poke``, or the result of a query, for which a user is waiting."""
         answers = (watched.answer for watched in self._watched.values())
         awaited = [path for path in answers if path and not os.path.exists(path)]
-        tick_s = self.home._interval_s(TICK_S)
+        tick_s = self.home.interval_s(TICK_S)
         until = time.monotonic() + tick_s
         while not self._poked.wait(RESULT_POLL_S if awaited else tick_s) and time.monotonic() < until:
             if any(map(os.path.exists, awaited)):
@@ -395,7 +395,7 @@ class Controller:
 
         self.transitions.move(run, trigger, reason, cause=cause, then=register)
         for model in filter(None, registered):
-            models._detach(model, journal)
+            models.detach(model, journal)
             self.live.publish("model", str(model.number), project=run.project, run=run.name)
 
     def _complete(self, run: Run, watched: _Watched) -> None:

@@ -47,7 +47,7 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     return model
 
 
-def _detach(model: Model, journal: Path) -> None:
+def detach(model: Model, journal: Path) -> None:
     """Give the model of a run that may be resumed its own file in the registry, because a resume may replace it."""
     source, folder = model_path(journal, model.round), Home(journal.parent.parent).models
     target, part = folder / f"{model.number}.safetensors", folder / f".{model.number}.part"

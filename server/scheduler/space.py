@@ -20,12 +20,12 @@ FIRST_RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 
 def is_full(state_directory: Path) -> bool:
     """Return whether a file system is full that every run writes to."""
-    return any(disk._is_full(state_directory / name) for name in ("runs", "files", "superlink"))
+    return any(disk.is_full(state_directory / name) for name in ("runs", "files", "superlink"))
 
 
 def is_site_full() -> ColumnElement[bool]:
     """Select the sites that have reported a full disk, which are offline for runs."""
-    return Site.report.contains(f'"waits_for":"{waits._SPACE}', autoescape=True)
+    return Site.report.contains(f'"waits_for":"{waits.SPACE}', autoescape=True)
 
 
 def wait_s(run: Run) -> float:

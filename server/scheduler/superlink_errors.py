@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from fl.errors import FLError
-from fl.flower.wire.control import _FailedError
+from fl.flower.wire.control import FailedError
 from fl.system.processes.hangs import Hang
 from server import hangs
 from server.home import Home
@@ -27,7 +27,7 @@ class SuperLinkErrors:
 
     def note(self, error: FLError, now: float) -> None:
         """Count an error of the scheduler, at a monotonic time."""
-        if not isinstance(error, _FailedError) or space.is_full(self._home.path):
+        if not isinstance(error, FailedError) or space.is_full(self._home.path):
             return
         if now - self._last_at > ENDED_AFTER_S:
             self._first_at = now

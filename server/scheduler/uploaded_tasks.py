@@ -57,7 +57,7 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     is_app = app is not None and app.is_confined
     if not is_app and not (journal / uploads.FILE).exists():
         return
-    from fl.workflows.confined import _save_cpu_limit, save_grants, save_secagg_directory
+    from fl.workflows.confined import save_cpu_limit, save_grants, save_secagg_directory
 
     if is_app:
         check_confinement(home, "app")
@@ -72,13 +72,13 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     shared = [folder.resolve() for folder in (home.path, home.runs, home.models)]
     paths = [Path(os.path.realpath(home.path.resolve() / path)) for path in granted.paths]
     save_grants(journal, [path for path in paths if not any(folder.is_relative_to(path) for folder in shared)])
-    _save_cpu_limit(journal, granted.cpu_limit_s)
+    save_cpu_limit(journal, granted.cpu_limit_s)
     if is_app:
         save_secagg_directory(journal, home.secagg.resolve())
         uploaded.mark(home.run_folders, journal / BUNDLE)
 
 
-def _log_refusals(home: Home) -> None:
+def log_refusals(home: Home) -> None:
     """Warn, when the centre starts, of the uploads that this machine makes it refuse."""
     if home.is_local_federation:  # it refuses uploads on every machine
         return

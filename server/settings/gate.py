@@ -86,7 +86,7 @@ class Gate:
             for name, bound in bounds_of(entries, table).items():
                 yield table, name, bound
 
-    def _needs_interval(self, table: str, name: str | None = None) -> bool:
+    def needs_interval(self, table: str, name: str | None = None) -> bool:
         """Whether a metric's threshold, or any of a table, applies to a confidence interval."""
         entries = getattr(self, table)
         return any(entries[key].get(_INTERVAL) for key in entries if name in (None, key))

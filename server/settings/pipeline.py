@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any
 
-from fl.config import _keys_of, check_range, check_site_name, dotted, key_matching, load, located, names, to_dict
+from fl.config import check_range, check_site_name, dotted, key_matching, keys_of, load, located, names, to_dict
 from fl.config.bounds import Range, check_bounds
 from fl.config.lines import check_line
 from fl.config.toml import MAX_DEPTH
@@ -128,7 +128,7 @@ class PipelineConfig:
     file's directory. Responses have each file's SHA-256 instead."""
 
     def __post_init__(self) -> None:
-        for key, keys in (("run", raw_tables.own_keys(RunConfig, self.run or {})), ("gate", _keys_of(Gate))):
+        for key, keys in (("run", raw_tables.own_keys(RunConfig, self.run or {})), ("gate", keys_of(Gate))):
             with located(key):
                 object.__setattr__(self, key, key_matching.respelled(getattr(self, key), keys))
         if not all(isinstance(text, str) for text in (self.code or {}).values()):

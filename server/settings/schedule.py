@@ -82,7 +82,7 @@ class Schedule:
                 due_s, upper_s = following_s, middle_s
         return due_s
 
-    def _day_warning(self) -> str:
+    def day_warning(self) -> str:
         """Warn if a step such as ``*/2`` makes a date match both day fields, although two lists need only one."""
         days, weekdays = self._fields()[2::2]
         if {days, weekdays} & {"*", "*/1"} or not (days.startswith("*") or weekdays.startswith("*")):

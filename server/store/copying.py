@@ -26,7 +26,7 @@ def copy(source: Store, target: Store) -> None:
     """
     tables = Base.metadata.sorted_tables
     with source.read() as old, target.write() as new:
-        _check_empty(target)
+        check_empty(target)
         for table in tables:
             for rows in schema.batches(source.place, old.connection(), table):
                 new.execute(table.insert(), rows)
@@ -37,7 +37,7 @@ def copy(source: Store, target: Store) -> None:
                 new.execute(sa.select(sa.func.setval(sequence, sa.func.max(number))).select_from(table))
 
 
-def _check_empty(store: Store) -> None:
+def check_empty(store: Store) -> None:
     """Raise ``ConfigError`` if a store of any revision has a row."""
     with store.read() as session:
         present = sa.inspect(session.connection()).get_table_names()

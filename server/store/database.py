@@ -101,7 +101,7 @@ class Store:
             self._thread_state.effects.append(effect)
 
     @contextmanager
-    def _routine(self, is_routine: bool = True) -> Iterator[None]:
+    def routine(self, is_routine: bool = True) -> Iterator[None]:
         """Let this thread's writes skip SQLite's sync, which doubles the bytes that an idle centre writes to disk.
 
         A power failure can lose such a transaction, but neither damages the store nor loses an earlier one.

@@ -34,7 +34,7 @@ def origin_of(session: Session, path: str) -> Origin | None:
     return None
 
 
-def _deleted_origin_of(session: Session, path: str) -> Origin | None:
+def deleted_origin_of(session: Session, path: str) -> Origin | None:
     """Return the origin of the registry's copy of a model that was deleted."""
     if (match := _REGISTERED.search(path)) and (model := session.get(DeletedModel, int(match[1]))):
         return Origin(session.get_one(Run, model.run), model.round, None)

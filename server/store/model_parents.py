@@ -8,7 +8,7 @@ import re
 from sqlalchemy import select, union
 from sqlalchemy.orm import Session
 
-from server.store.model_files import Origin, _deleted_origin_of, origin_in, origin_of
+from server.store.model_files import Origin, deleted_origin_of, origin_in, origin_of
 from server.store.tables import Audit, Model, Round, Run
 from server.store.uploaded_files import DIRECTORY
 
@@ -42,7 +42,7 @@ def parents_of(session: Session, run: Run) -> list[Origin]:
         return []
     if parents := _with_digest(session, run):
         return parents
-    if origin := origin_of(session, path) or _deleted_origin_of(session, path):
+    if origin := origin_of(session, path) or deleted_origin_of(session, path):
         return [origin]
     model = session.scalar(select(Model).where(Model.run == run.number).limit(1))
     if model and model.parent_run and model.parent_round is not None:  # the checkpoint's run was deleted since
@@ -55,7 +55,7 @@ def parent_on_card(session: Session, run: Run) -> Origin | None:
     if not (path := initial_path(run)):
         return None
     own = [origin for origin in _with_digest(session, run) if origin.run.project == run.project]
-    return own[0] if own else origin_of(session, path) or _deleted_origin_of(session, path)
+    return own[0] if own else origin_of(session, path) or deleted_origin_of(session, path)
 
 
 def _with_digest(session: Session, run: Run) -> list[Origin]:

@@ -143,7 +143,7 @@ def finish_execution(
         pipeline.failures = 0
     execution.state, execution.reason = state, state_directory.abbreviate(reason)
     execution.changed_s = execution.finished_s = now_s
-    execution.definition = json.dumps(uploads._with_code_digests(execution.definition), sort_keys=True)
+    execution.definition = json.dumps(uploads.with_code_digests(execution.definition), sort_keys=True)
     details = {"execution": execution.number, "stage": execution.stage, "model": execution.model}
     record(session, actor, f"pipeline.{state}", pipeline, now_s, reason=execution.reason, **details)
     _trim_history(session, pipeline)

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.console import human_bytes
 from fl.errors import FLError
-from fl.journal.app_run import REPLAY, AppRun, _output_directory
+from fl.journal.app_run import REPLAY, AppRun, output_directory
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS
 from fl.runfile.sections import JournalConfig
@@ -104,7 +104,7 @@ def _output_bytes_per_round(session: Session, run: Run, journal: Path) -> int:
     if end <= 2 or len(times_s := session.scalars(query).all()) < 2:
         return 0
     try:
-        files = itertools.islice(app_files.walk(_output_directory(journal)), _MAX_FILES)
+        files = itertools.islice(app_files.walk(output_directory(journal)), _MAX_FILES)
         return sum(file.size_bytes for file in files if times_s[0] <= file.modified_s < times_s[1]) // (end - 2)
     except OSError:
         return 0
@@ -134,6 +134,6 @@ def _describe(name: str, path: Path, needed_bytes: int) -> DiskSpace:
         level=level,
         words=words
         if level == "good"
-        else f"{'the disk is full' if disk._is_full(path) else 'disk space is low'}: {words}",
+        else f"{'the disk is full' if disk.is_full(path) else 'disk space is low'}: {words}",
         advice="" if level == "good" else "enlarge the volume, or delete finished runs: fl run delete RUN",
     )

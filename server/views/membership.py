@@ -68,7 +68,7 @@ def registered_site(centre: Registrar, site: str) -> RegisteredSite:
 def roster_state(centre: Registrar) -> RosterState:
     """Return the roster and a draft. The draft exists even if nothing has changed, so that it can be renewed."""
     rosters = centre.rosters
-    draft = rosters._draft(rosters.current(), centre.registry.identities())
+    draft = rosters.draft(rosters.current(), centre.registry.identities())
     query = select(Site.id, Key.kind, Key.public).join(Key, Key.site == Site.number)
     keys: dict[str, dict[str, str]] = {}
     with centre.registry.store.read() as session:

@@ -184,7 +184,7 @@ def pipeline(session: Session, name: str, *, project: str = "", visible: Visible
     """Return a pipeline with its definition; errors as for ``find_pipeline``."""
     found = find_pipeline(session, name, project=project, visible=visible)
     (row,) = _pipeline_rows(session, Pipeline.number == found.number)
-    return PipelineDetail(row=row, definition=uploads._with_code_digests(found.definition))
+    return PipelineDetail(row=row, definition=uploads.with_code_digests(found.definition))
 
 
 def executions(
@@ -230,7 +230,7 @@ def execution(
     found = find_execution(session, owner, number)
     return ExecutionDetail(
         row=execution_row(session, found),
-        definition=uploads._with_code_digests(found.definition),
+        definition=uploads.with_code_digests(found.definition),
         data_check=json.loads(found.data_check or "null"),
         verdict=json.loads(found.verdict or "null"),
     )

@@ -49,11 +49,11 @@ class Amount:
     """Whether ``all``, ``some`` or ``none`` of the sites and runs have reported their training time."""
 
     @property
-    def _cost_text(self) -> str:
+    def cost_text(self) -> str:
         return costing.describe(self.cost, self.currency, self.cost_note)
 
     @property
-    def _has_time(self) -> bool:
+    def has_time(self) -> bool:
         """Whether ``wall_s`` is known. Sites report no time for a Flower app, or under secure aggregation."""
         return self.time_coverage != "none"
 

@@ -72,7 +72,7 @@ def show_fleet(request: Request, text: str = "", state: str = "", label: str = "
             visible=current.visible,
             weights=context.weights,
             home=context.home,
-            token_owners=current._token_owners,
+            token_owners=current.token_owners,
         )
         selection = select_range(request.query_params, now_s)
         recorded = history.history(session, now_s, selection.span, visible=current.visible)

@@ -23,7 +23,7 @@ from server.views.model.serving_status import PHASES, name_of
 from server.web import form_states
 from server.web.forms import OperatorForm
 from server.web.page import authenticate_view, number, redirect_with_message, render
-from server.web.releases import MAX_SITES, _worst_level, panel
+from server.web.releases import MAX_SITES, panel, worst_level
 
 router = APIRouter()
 
@@ -67,7 +67,7 @@ def show_model(request: Request, reference: str, project: str = "") -> Response:
         places={place: title for place, title in formatting.PLACES.items() if place in card.model.metrics},
         reported=formatting.reported,
         phases=PHASES,
-        worst_level=_worst_level,
+        worst_level=worst_level,
         name_of=name_of,
         max_sites=MAX_SITES,
     )

@@ -62,10 +62,10 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
         serving=serving,
         name=serving_status.name_of(serving.project, serving.alias),
         anchor=_anchor(serving),
-        level=_worst_level(serving.releases[0], sites),
+        level=worst_level(serving.releases[0], sites),
         rollout=serving_status.describe_rollout(serving.releases[0], now_s),
         versions=serving_status.describe_versions(serving),
-        fixes=list(serving_status._fixes(serving)),
+        fixes=list(serving_status.fixes(serving)),
         rows=[(row.site, f"/sites/{row.site}", row) for row in sites[:MAX_SITES]],
         status_command=serving_status.command("status", serving.project, serving.alias),
         live=live,
@@ -73,7 +73,7 @@ def panel(serving: releases.Serving, now_s: float) -> Panel:
     )
 
 
-def _worst_level(release: releases.ReleaseRow, sites: Sequence[SiteStatus]) -> Level:
+def worst_level(release: releases.ReleaseRow, sites: Sequence[SiteStatus]) -> Level:
     """Return the level of a release's badge, which is not green while one of its sites has a problem."""
     levels = [serving_status.PHASES[release.state][0], *(site.level for site in sites if site.level != "idle")]
     return min(levels, key=SEVERITY_ORDER.index)

@@ -27,7 +27,7 @@ from fl.web.forms import State
 from server.api import run_output
 from server.api.context import Context, context_of
 from server.api.routes import run_files
-from server.api.routes.runs import _visible_run
+from server.api.routes.runs import visible_run
 from server.scheduler.timing import Timing
 from server.store.database import Session
 from server.store.tables import Run
@@ -133,7 +133,7 @@ def _round_variables(page: _PageRequest) -> dict[str, Any]:
         "metric": summary.format_metric,
         "charts": curve_charts(curves, summary.format_metric, by_site, is_app=run.is_app),
         "personalisation": summary.personalisation,
-        "panels": diagnostics.panels(summary._other_tables(), found.config),
+        "panels": diagnostics.panels(summary.other_tables(), found.config),
         "grid": site_grid(by_site) if by_site else None,
         "tooltips": view.TOOLTIPS,
         "reported": formatting.reported,
@@ -247,7 +247,7 @@ def show_log(request: Request, name: str, everything: str = "") -> Response:
 def _show_files(request: Request, name: str, after: str = "") -> Response:
     current = authenticate_view(request)
     files = run_files.list_run_files(request, current, name, MAX_PAGE_SIZE, after)
-    return render(request, "files.html", current, run=_visible_run(request, current, name).name, files=files)
+    return render(request, "files.html", current, run=visible_run(request, current, name).name, files=files)
 
 
 @router.get("/runs/{name}/files.zip")
@@ -265,7 +265,7 @@ def resume_run(
     without: Annotated[list[str] | None, Form(max_length=MAX_SITES)] = None,
 ) -> Response:
     """Resume a run, with one of the choices of ``fl run resume`` or with none."""
-    run_name = _visible_run(request, form.current, name).name
+    run_name = visible_run(request, form.current, name).name
     actor, runs = form.current.actor, form.context.actions.runs
 
     def state(session: Session) -> State:
@@ -279,7 +279,7 @@ def resume_run(
     def finish_without() -> Response:
         if not without:
             raise InputError("no site is chosen, so nothing was done", hint="go back, and tick at least one site")
-        if _visible_run(request, form.current, name).state != "queued":
+        if visible_run(request, form.current, name).state != "queued":
             runs.resume(actor, run_name)
         runs.continue_without(actor, run_name, without)  # last, because no rollback undoes its entry in the journal
         return redirect_with_message(f"/runs/{run_name}", f"The run no longer waits for {formatting.names(without)}.")
@@ -290,7 +290,7 @@ def resume_run(
 @router.post("/runs/{name}/{change}")
 def interrupt_run(request: Request, form: OperatorForm, name: str, change: Literal["pause", "stop"]) -> Response:
     """Pause or stop a run."""
-    run_name = _visible_run(request, form.current, name).name
+    run_name = visible_run(request, form.current, name).name
     runs = form.context.actions.runs
 
     def state(session: Session) -> State:

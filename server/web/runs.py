@@ -132,7 +132,7 @@ def list_runs(
         found = run_list.runs(
             session, now_s, **dataclasses.asdict(wanted), sort=sort, value=value, order=order, after=after
         )
-        if not order and (declared := run_list._best_first(session, sort, wanted)) != run_list.default_order(sort):
+        if not order and (declared := run_list.best_first(session, sort, wanted)) != run_list.default_order(sort):
             order = declared
         facets = run_list.facets(session, wanted)
         queue = queues.queue(session, now_s, visible=visible, weights=context.weights, limit=MAX_QUEUED)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from fl.journal.live import STAGE_NAMES
 from fl.report.formatting import seconds
-from fl.report.render.timeline import _Axis
+from fl.report.render.timeline import Axis
 from server.scheduler.timing import Attempt
 from server.views.open_requests import SiteActivity
 from server.views.run.activity import Activity
@@ -25,7 +25,7 @@ _KEYS = {"behind": "queued"}
 
 def bars(shown: Timeline, periods: Iterable[Period]) -> Bars:
     """Place periods on a timeline's axis. Later ones cover earlier ones."""
-    axis = _Axis(shown.from_s, shown.to_s)
+    axis = Axis(shown.from_s, shown.to_s)
     placed = (axis.bar(*period) for period in periods)
     return tuple((bar.key, bar.at, bar.width) for bar in placed)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from fl.console import Table
 from fl.report import diagnostics, formatting
-from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, _linear_ticks
+from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, linear_ticks
 from fl.report.csv_format import table_csv
 from fl.report.render import page
 from fl.report.render.charts import Axis, Chart
@@ -130,7 +130,7 @@ def _test_sets(result: Baselines, with_sites: bool) -> list[str]:
     return [*names[:1], *[SITE_MEAN] * has_mean, *names[1:]]
 
 
-def _first_metric(result: Baselines, scenario: Scenario, metric: str | None) -> str:
+def first_metric(result: Baselines, scenario: Scenario, metric: str | None) -> str:
     """Return the metric to lead with: the caller's, the first that the run file asks for, or the result's first."""
     evaluation = scenario.config.evaluation
     wanted = (metric, evaluation.best_by, *(evaluation.metrics or ()), *result.metrics)
@@ -159,14 +159,14 @@ def _dot_plot(result: Baselines, metric: str) -> RowPlot | None:
             span = x(factor * low), x(factor * high)
             rows.append(PlotRow(f"  {arm}", cell(metric, estimate), x(factor * estimate.mean), span))
     summary = f"Dot plot of {metric} by test set and arm. The tables have the values."
-    return RowPlot(metric, summary, tuple(rows), _linear_ticks(x))
+    return RowPlot(metric, summary, tuple(rows), linear_ticks(x))
 
 
 def _render(result: Baselines, scenario: Scenario, metric: str | None) -> str:
-    first = _first_metric(result, scenario, metric)
+    first = first_metric(result, scenario, metric)
     metrics = sorted(result.metrics, key=lambda name: name != first)
     config = scenario.config.to_dict()
-    return page._render(
+    return page.render_template(
         "baselines.html",
         PACKAGE,
         title=scenario.config.run.name,

@@ -109,7 +109,7 @@ def baselines(
     if as_csv:
         sys.stdout.write(report.as_csv(result))
     elif result.arms:
-        _print(result, report._first_metric(result, scenario, metric))
+        _print(result, report.first_metric(result, scenario, metric))
     for note in result.notes:
         console.say(note)
     for warning in result.warnings[:MAX_WARNINGS]:

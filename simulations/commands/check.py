@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from fl import console
-from fl.flower.strategy_factory import _preview_warnings, create_aggregator
+from fl.flower.strategy_factory import create_aggregator, preview_warnings
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
@@ -44,7 +44,7 @@ def check_scenario(source: Source) -> dict[str, Any]:
     for group in group_by_message(lines):
         console.say(group.message + (f" (in {names(group.sites, 2)})" if len(group.sites) < len(lines) else ""))
     first = source.scenario.config
-    _preview_warnings(first, source.directory)
+    preview_warnings(first, source.directory)
     sweep = {"runs": len(variants)} if len(variants) > 1 else {}
     if not (first.kind.has_rounds or first.kind.is_query):
         return {"task": first.task["name"], "sites": len(world.population.names)}

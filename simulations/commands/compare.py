@@ -101,8 +101,8 @@ def _compare_analyses(found: Found, *, as_csv: bool, as_json: bool) -> None:
 
 def _print(comparison: Comparison) -> None:
     from simulations.report.phrases import target
-    from simulations.report.tables import _print_tables
+    from simulations.report.tables import print_tables
 
-    _print_tables(comparison)
+    print_tables(comparison)
     if comparison.target is not None:
         console.say(f"target: {target(comparison, comparison.target)}; ± is the standard deviation over the seeds")

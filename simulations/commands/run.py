@@ -34,7 +34,7 @@ from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.engine.task_errors import SiteError, one_line_errors
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
-from simulations.run import _differs_only_in_rounds, simulate
+from simulations.run import differs_only_in_rounds, simulate
 from simulations.scenario import Scenario, is_simulation
 
 
@@ -171,7 +171,7 @@ def run(
     if rounds and resume and out is None and not source.is_deployed:
         out = source.journal
     may_continue = resume and out is not None and (out / EVENTS).exists() and not AppRun.load(out)
-    if out and may_continue and _differs_only_in_rounds(out, scenario.run_config()):
+    if out and may_continue and differs_only_in_rounds(out, scenario.run_config()):
         directory = out
     else:
         directory = sources.destination(source, scenario, out, resume=resume)

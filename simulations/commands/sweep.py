@@ -118,9 +118,9 @@ def _report_results(
     if len(failed) < len(variants):
         from simulations.report import analyses
         from simulations.report.comparison import compare
-        from simulations.report.concerns import _direction, _personalised
+        from simulations.report.concerns import direction, personalised
         from simulations.report.find import find
-        from simulations.report.tables import _print_tables
+        from simulations.report.tables import print_tables
 
         # In the order of `fl sim compare`, regardless of which run finished first.
         journals = sorted(outcome.directory for outcome in outcomes.values())
@@ -129,8 +129,8 @@ def _report_results(
             console.print_text(analyses.as_text(analyses.fitted(found.trials), console.out.width))
         else:
             comparison = compare(found)
-            _print_tables(comparison)
-            for concern in (*_personalised(comparison), *_direction(comparison)):
+            print_tables(comparison)
+            for concern in (*personalised(comparison), *direction(comparison)):
                 console.say(f"note: {concern.what}: {concern.why}")
         warnings = {
             name: [*outcome.summary.warning_lines(), *undefined_phrases(outcome.summary.undefined)]

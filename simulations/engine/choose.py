@@ -22,10 +22,10 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.system.files import write_atomic
 from simulations.engine import cuda, isolation
 from simulations.engine.config import EngineConfig
-from simulations.engine.equivalence import Comparison, StateCheck, StatefulError, _LostWarningError
+from simulations.engine.equivalence import Comparison, LostWarningError, StateCheck, StatefulError
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.flower.seeding import preserve_global_state
-from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle, is_fork_safe, run_in_child
+from simulations.engine.process import FORK_IS_UNSAFE, fork_obstacle, is_fork_safe, run_in_child
 from simulations.engine.work import Executor, Model, SimulatedJob, even_width
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ def choose(
     trial = _Trial(config, executors, jobs, model, left, exact=exact)
     device = executors.device.type
     if not is_fork_safe() and config.mode == "pool":
-        choice = Choice(Plan(), _fork_obstacle(), is_fallback=True)
+        choice = Choice(Plan(), fork_obstacle(), is_fallback=True)
     elif not cuda.has_gpus() or executors.threads == 1 or config.mode == "sequential" or not is_fork_safe():
         choice = trial.choose()
     elif cuda.can_fork(device):
@@ -130,7 +130,7 @@ def choose(
         if choice.plan.workers > 1:
             plan = dataclasses.replace(choice.plan, workers=1)
             choice = dataclasses.replace(choice, plan=plan, why=cuda.USED_BEFORE_FORK, is_fallback=True)
-    if choice.plan.workers > 1 and (obstacle := _fork_obstacle()):  # the trial may have started a library's threads
+    if choice.plan.workers > 1 and (obstacle := fork_obstacle()):  # the trial may have started a library's threads
         plan = dataclasses.replace(choice.plan, workers=1)
         choice = dataclasses.replace(choice, plan=plan, why=obstacle, is_fallback=True)
     executors.release_memory()
@@ -227,7 +227,7 @@ class _Trial:
                 state.load_data(self._jobs[0])
                 try:
                     state.probe(self._jobs[0], self._model)
-                    state._check_files()
+                    state.check_files()
                     return self._fastest()
                 finally:
                     state.check()
@@ -299,7 +299,7 @@ class _Trial:
                     seconds, width = one_s, 1
             plan = Plan(is_vectorised=True, width=width)
             return self._compiled(plan, seconds, sequential_s)
-        except _LostWarningError:
+        except LostWarningError:
             self._notes.append("not vectorised, because training reports a warning")
             return None
         except TaskError as err:
@@ -361,7 +361,7 @@ class _Trial:
         The groups do not depend on the number of workers, even a configured one, because they affect the last digits
         of convolutions.
         """
-        if _fork_obstacle() == FORK_IS_UNSAFE:
+        if fork_obstacle() == FORK_IS_UNSAFE:
             return plan
         spread = dataclasses.replace(plan, workers=processors, width=self._balanced_width(plan, processors))
         may_be_faster = seconds * self._remaining > MIN_POOL_RUN_S and seconds * spread.width > MIN_WORK_UNIT_S

@@ -45,7 +45,7 @@ class StatefulError(Exception):
     """The task keeps state between calls; the message says where."""
 
 
-class _LostWarningError(Exception):
+class LostWarningError(Exception):
     """Sequential training reports a warning that the vectorised engine does not."""
 
 
@@ -101,7 +101,7 @@ class StateCheck:
         if self.has_user_code and (name := self._snapshots[-1].changed(thorough=True, allow_new=allow_new)):
             raise StatefulError(f"the task keeps Python-side state in {name}")
 
-    def _check_files(self) -> None:
+    def check_files(self) -> None:
         """Raise a ``StatefulError`` if an isolated site has written to its working directory."""
         if path := isolation.written_file():
             raise StatefulError(f"the task may keep state in files (it writes {path})")
@@ -146,7 +146,7 @@ class Comparison:
 
         Raises:
             TaskError: If updates or metrics differ.
-            _LostWarningError: If the executor omits a warning.
+            LostWarningError: If the executor omits a warning.
         """
         expected = self.expected()
         jobs = sorted(self._jobs, key=lambda job: job.site.id not in expected)[: max(number, len(expected))]
@@ -154,7 +154,7 @@ class Comparison:
         if found.keys() != expected.keys():
             raise TaskError("a site that trains in the sequential engine fails in the vectorised engine")
         if any(result.warnings - found[site].warnings for site, result in expected.items()):
-            raise _LostWarningError
+            raise LostWarningError
         if name := self._decayed_without_gradient(found, expected):
             raise TaskError(f"the parameter {name} gets no gradient, and weight decay would shrink it")
         # An update is a difference of float32 parameters, and no more precise than they are.

@@ -158,7 +158,7 @@ class ExecutorFactory:
         from torch import nn
 
         from simulations.engine.vectorised.executor import VECTORS_NATIVE, width_for
-        from simulations.engine.vectorised.support import _new_model
+        from simulations.engine.vectorised.support import new_model
 
         if is_native:
             limit = max(self.threads, min(MAX_WIDTH, width_for(self._layout.size_bytes, self.device, VECTORS_NATIVE)))
@@ -166,9 +166,7 @@ class ExecutorFactory:
         if self.device.type == "cuda":
             limit = MAX_WIDTH_GPU
         else:
-            is_convolved = any(
-                isinstance(module, nn.modules.conv._ConvNd) for module in _new_model(self.task).modules()
-            )
+            is_convolved = any(isinstance(module, nn.modules.conv._ConvNd) for module in new_model(self.task).modules())
             limit = MAX_WIDTH_CONVOLUTION if is_convolved else MAX_WIDTH
         return min(limit, width_for(self._layout.size_bytes, self.device))
 

@@ -165,9 +165,9 @@ def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None
             stack.enter_context(_separating(task, may_stay=bool(config.run.keep_loaded) and not config.privacy))
         is_project = config.code and ":" in name and not name.startswith(MEMORY)
         if is_requested(config) and is_project and search_path and not has_directories():
-            files = plugins._task_files(name, search_path, config.code)
+            files = plugins.task_files(name, search_path, config.code)
             project = _Project(search_path.absolute(), files, _empty_folders())
-            if config.code and config.code._needs_work_directory:
+            if config.code and config.code.needs_work_directory:
                 project = dataclasses.replace(project, work_directories=set())
             if is_script(name):
                 from simulations.engine.scripts import ScriptSites

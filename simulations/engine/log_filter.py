@@ -55,4 +55,4 @@ class _DuplicateFilter(logging.Filter):
         is_from_site = record.name == data_warnings.log.name
         if is_from_site or getattr(record, "is_run_warning", False):
             record.msg = f"warning: {record.msg}"  # Python's default handler does not show the level
-        return not (is_from_site and record.getMessage().endswith(data_warnings._NO_ACCURACY))  # the run reports it
+        return not (is_from_site and record.getMessage().endswith(data_warnings.NO_ACCURACY))  # the run reports it

@@ -35,10 +35,10 @@ FORK_IS_UNSAFE = "macOS does not support forking a process that has used its sys
 
 def is_fork_safe() -> bool:
     """Whether a child that is forked now may use torch and the user's libraries."""
-    return not _fork_obstacle()
+    return not fork_obstacle()
 
 
-def _fork_obstacle() -> str:
+def fork_obstacle() -> str:
     """Return why ``is_fork_safe`` is false. On macOS, Accelerate and the Objective-C runtime can crash in a fork."""
     return FORK_IS_UNSAFE if sys.platform == "darwin" else forks.obstacle()
 
@@ -71,7 +71,7 @@ class WorkerProcess:
         assert self.process.pid
         self.pid = self.process.pid
 
-    def _receive(self) -> Any:
+    def receive(self) -> Any:
         """Wait for the child's next message. Raise ``EOFError`` if it has died or is deadlocked."""
         watch = forks.DeadlockWatch()
         while not self.pipe.poll(forks.POLL_S):
@@ -122,7 +122,7 @@ def run_in_child(function: Callable[[], T]) -> T:
 
     child = WorkerProcess(call)
     try:
-        outcome: tuple[T, Exception | None] = child._receive()
+        outcome: tuple[T, Exception | None] = child.receive()
         child.process.join(_EXIT_GRACE_S)
     finally:
         child.stop()

@@ -134,7 +134,7 @@ class ParallelStages(Sequential):
                 processes.append(worker)
             for index, job in enumerate(jobs):
                 try:
-                    reply, memory = processes[index % workers]._receive()
+                    reply, memory = processes[index % workers].receive()
                 except (EOFError, OSError) as err:
                     hint = "out of memory?" if is_fork_safe() else f"{err}; FEDFLEET_CPUS=1 avoids forks"
                     raise ProcessError(f"the process that simulated {job.site.id} died", hint=hint) from err

@@ -100,11 +100,11 @@ def unredacted(site: Site | None = None) -> Iterator[list[SiteError]]:
         errors.append(describe(err, site))
         return str(errors[-1].public)
 
-    token = disclosure._simulated.set(reason)
+    token = disclosure.simulated.set(reason)
     try:
         yield errors
     finally:
-        disclosure._simulated.reset(token)
+        disclosure.simulated.reset(token)
 
 
 class SiteErrors:

@@ -82,7 +82,7 @@ def write(
     return path
 
 
-def _present(journals: Sequence[Path], page: Path, *, title: str, as_json: bool) -> dict[str, Any]:
+def present(journals: Sequence[Path], page: Path, *, title: str, as_json: bool) -> dict[str, Any]:
     """For ``fl run sweep``: write the page of some journals, print their tables, and return their JSON data."""
     from simulations.report import comparison, concerns, tables
     from simulations.report.page import render
@@ -90,7 +90,7 @@ def _present(journals: Sequence[Path], page: Path, *, title: str, as_json: bool)
     compared = compare(journals)
     write_atomic(page, render(compared, title=title))
     if not as_json:
-        tables._print_tables(compared)
+        tables.print_tables(compared)
     for concern in concerns.concerns(compared):
         if concern.level != "note":
             console.warn(f"{concern.what}: {concern.why}")

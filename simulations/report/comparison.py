@@ -16,7 +16,7 @@ from simulations.report import cross_validation
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
-from simulations.report.trial import Fairness, Trial, _comparable, _directions_of, badness
+from simulations.report.trial import Fairness, Trial, badness, comparable, directions_of
 from simulations.report.variants import Stat, Variant, metrics_of, place_of, variants
 
 
@@ -88,7 +88,7 @@ class Comparison:
     @property
     def direction(self) -> str | None:
         """Whether ``higher`` or ``lower`` values of the metric are better; ``None`` unless built in or declared."""
-        return direction_of(self.metric, _directions_of(self.trials)) if self.metric else None
+        return direction_of(self.metric, directions_of(self.trials)) if self.metric else None
 
     @property
     def best(self) -> VariantSummary | None:
@@ -102,7 +102,7 @@ class Comparison:
         if self.place == "sites" and len({trial.facts.summary.split_method for trial in self.trials} - {None}) > 1:
             return None
         ranked = [line for line in self.lines if metric in line.final and math.isfinite(line.final[metric].mean)]
-        directions = _directions_of(self.trials)
+        directions = directions_of(self.trials)
         return min(
             ranked, key=lambda line: badness(metric, line.final[metric].mean, directions=directions), default=None
         )
@@ -129,7 +129,7 @@ def compare(
             "these runs are analyses, which have no rounds to compare",
             hint="fl sim compare shows their results side by side, and fl run report DIR writes the report of one",
         )
-    all_variants = variants(_comparable(found.trials, _stated_direction(metric, direction)))
+    all_variants = variants(comparable(found.trials, _stated_direction(metric, direction)))
     trials = [trial for variant in all_variants for trial in variant.trials]
     known = metrics_of(trials)
     if metric is not None and metric not in known:
@@ -140,7 +140,7 @@ def compare(
     is_asked = metric is not None or target is not None
     if metric is None:
         metric = _default_metric(trials, places) or next(iter(known), None)
-    has_direction = metric is not None and direction_of(metric, _directions_of(trials)) is not None
+    has_direction = metric is not None and direction_of(metric, directions_of(trials)) is not None
     if metric and is_asked and not has_direction:
         raise ConfigError(
             f"cannot rank by {metric}: it is not known whether lower or higher values are better",
@@ -180,7 +180,7 @@ def _default_metric(trials: Sequence[Trial], places: Mapping[str, Place]) -> str
     tables = (trial.facts.config.get("evaluation") or {} for trial in trials)
     chosen = {table["best_by"] for table in tables if table.get("best_by")}
     best_by = [reported_name(name, held_out or places) for name in chosen] if len(chosen) == 1 else []
-    directions = _directions_of(trials)
+    directions = directions_of(trials)
     ranking = [name for name in held_out if direction_of(name, directions)]
     return next((name for name in (*best_by, *ranking, *held_out, *places) if name in (held_out or places)), None)
 

@@ -25,29 +25,29 @@ def concerns(comparison: Comparison) -> list[Concern]:
         *_runs(comparison),
         *_summaries(comparison.trials),
         *_metrics(comparison),
-        *_personalised(comparison),
-        *_selection(comparison),
-        *_direction(comparison),
+        *personalised(comparison),
+        *selection(comparison),
+        *direction(comparison),
     ]
     levels = ("error", "warning", "note")
     return sorted(found, key=lambda concern: levels.index(concern.level))
 
 
-def _selection(comparison: Comparison) -> Iterator[Concern]:
+def selection(comparison: Comparison) -> Iterator[Concern]:
     summaries = [trial.facts.summary for trial in comparison.trials]
     if notes := [summary.selection_note for summary in summaries if summary.selection_note]:
         yield Concern(level="note", what=f"{plural(len(notes), 'run')} stopped early", why=notes[0])
 
 
-def _direction(comparison: Comparison) -> Iterator[Concern]:
+def direction(comparison: Comparison) -> Iterator[Concern]:
     if not (metric := comparison.metric) or comparison.direction:
         return
-    is_contradicted = any(metric in trial._directions for trial in comparison.found.trials)
+    is_contradicted = any(metric in trial.directions for trial in comparison.found.trials)
     cause = "the runs declare opposite directions" if is_contradicted else "its direction is unknown"
     yield Concern(level="note", what=f"no variant is best by {metric}", why=f"{cause}; {direction_hint(metric)}")
 
 
-def _personalised(comparison: Comparison) -> Iterator[Concern]:
+def personalised(comparison: Comparison) -> Iterator[Concern]:
     """Say which models the metrics of personalised runs describe, because that differs between methods."""
     trials, has_metrics = comparison.trials, f"{PERSONALISED}loss" in comparison.metrics
     if has_metrics and not all(trial.facts.summary.personalisation for trial in trials):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from simulations.report.trial import Trial
-from simulations.report.variants import Stat, Variant, _labels
+from simulations.report.variants import Stat, Variant, variant_labels
 
 FOLD = "holdout.fold"
 MAX_METRICS = 6
@@ -46,7 +46,7 @@ def combine(variants: Sequence[Variant], places: Mapping[str, str]) -> list[Comb
             settings[key] = others
     if not groups:
         return []
-    labels = _labels(list(settings.values())) if len(groups) > 1 else ["all folds"]
+    labels = variant_labels(list(settings.values())) if len(groups) > 1 else ["all folds"]
     metrics = [name for name, place in places.items() if place != "training"]
     return [_combined(label, group, metrics) for label, group in zip(labels, groups.values(), strict=True)]
 

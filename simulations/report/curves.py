@@ -14,7 +14,7 @@ from fl.metrics import direction_of
 from fl.report import formatting
 from fl.report.facts import Place
 from fl.report.render.charts import ROUNDS, Band, Chart, Series, XAxis, lines
-from simulations.report.trial import Point, _directions_of, badness
+from simulations.report.trial import Point, badness, directions_of
 from simulations.report.variants import Stat, Variant
 
 MAX_CURVES = 8
@@ -105,7 +105,7 @@ def panels(drawn: PlottedVariants, place: Place, metric: str) -> tuple[Panel, ..
     found.append(
         Panel(metric, place, TRAFFIC_AXIS, *_interpolated(present, place, metric, lambda point: point.size_bytes))
     )
-    directions = _directions_of(trial for _, variant in present for trial in variant.trials)
+    directions = directions_of(trial for _, variant in present for trial in variant.trials)
     return tuple(panel.without_diverged(directions=directions) for panel in found)
 
 
@@ -119,7 +119,7 @@ def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> 
 
         def rank(variant: Variant) -> float:
             last = Stat.of(trial.final(place, metric) for trial in variant.trials)
-            directions = _directions_of(variant.trials)
+            directions = directions_of(variant.trials)
             if not (last and direction_of(metric, directions)):
                 return math.inf
             return badness(metric, last.mean, directions=directions)
@@ -148,7 +148,7 @@ def spread(variant: Variant, metric: str) -> Chart | None:
             Band(low, high, "at all sites"), Band(p10, p90, "at 80 % of the sites"), Band(p25, p75, "at 50 % of them"),
         ]),
     ]  # fmt: skip
-    if direction := direction_of(metric, _directions_of(variant.trials)):
+    if direction := direction_of(metric, directions_of(variant.trials)):
         series.append(Series("worst", "boundary of the worst decile", p10 if direction == "higher" else p90))
     return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(formatting.metric, metric))
 

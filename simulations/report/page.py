@@ -29,8 +29,8 @@ MAX_CONCERNS = 40
 def render(comparison: Comparison, *, title: str) -> str:
     """Return the HTML report of a comparison."""
     trials, drawn = comparison.trials, plotted_variants(comparison)
-    folds = tables._folds_table(comparison)
-    return page._render(
+    folds = tables.folds_table(comparison)
+    return page.render_template(
         "page.html",
         PACKAGE,
         title=title,

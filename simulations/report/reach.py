@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from fl.report.facts import Place
-from simulations.report.trial import Point, Trial, _directions_of, badness
+from simulations.report.trial import Point, Trial, badness, directions_of
 from simulations.report.variants import Stat, Variant
 
 THRESHOLDS = (0.8, 0.9, 0.95)
@@ -37,7 +37,7 @@ class Reached:
 
 def first(trial: Trial, place: Place, metric: str, target: float) -> Point | None:
     """Return the first measured round that reaches a target."""
-    rank = partial(badness, metric, directions=trial._directions)
+    rank = partial(badness, metric, directions=trial.directions)
     goal = rank(target)
     return next((point for point, value in trial.curve(place, metric) if rank(value) <= goal), None)
 
@@ -46,7 +46,7 @@ def best(trial: Trial, place: Place, metric: str) -> float | None:
     """The best value of any round; ``None`` if there is none."""
     return min(
         (value for _, value in trial.curve(place, metric)),
-        key=partial(badness, metric, directions=trial._directions),
+        key=partial(badness, metric, directions=trial.directions),
         default=None,
     )
 
@@ -54,7 +54,7 @@ def best(trial: Trial, place: Place, metric: str) -> float | None:
 def best_common(trials: Sequence[Trial], place: Place, metric: str) -> float | None:
     """Return the best value that was reached by every run that measured the metric."""
     values = [value for trial in trials if (value := best(trial, place, metric)) is not None]
-    return max(values, key=partial(badness, metric, directions=_directions_of(trials)), default=None)
+    return max(values, key=partial(badness, metric, directions=directions_of(trials)), default=None)
 
 
 def reached(variant: Variant, place: Place, metric: str, target: float) -> Reached:

@@ -15,7 +15,7 @@ from fl.runfile.ineffective_keys import NO_EFFECT
 from simulations.outcome import PERSONALISED
 from simulations.report import cross_validation, phrases
 from simulations.report.comparison import Comparison
-from simulations.report.concerns import _selection, run_name
+from simulations.report.concerns import run_name, selection
 from simulations.report.reach import THRESHOLDS, reached
 from simulations.report.variants import Stat, Variant, text_of
 
@@ -96,19 +96,19 @@ def comparison_table(comparison: Comparison) -> Table:
     return without_empty(Table(tuple(columns), tuple(rows)))
 
 
-def _print_tables(comparison: Comparison) -> None:
+def print_tables(comparison: Comparison) -> None:
     """Print ``comparison_table``, and the combined folds of any cross-validation."""
     table = comparison_table(comparison)
     console.print_table(table.columns, table.rows)
-    if folds := _folds_table(comparison):
+    if folds := folds_table(comparison):
         console.print_text("")
         console.print_table(folds.columns, folds.rows)
         console.say(f"note: {cross_validation.NOTE}")
-    for concern in _selection(comparison):
+    for concern in selection(comparison):
         console.say(f"note: {concern.what}: {concern.why}")
 
 
-def _folds_table(comparison: Comparison) -> Table | None:
+def folds_table(comparison: Comparison) -> Table | None:
     """Return one row for each cross-validation."""
     found = cross_validation.combine(comparison.variants, comparison.metrics)
     if not found:

@@ -16,7 +16,7 @@ from fl.config import load
 from fl.journal.event_log import read
 from fl.journal.events import Personalised
 from fl.journal.state import RunState
-from fl.metrics import Metrics, _declared_directions, direction_of
+from fl.metrics import Metrics, declared_directions, direction_of
 from fl.privacy.guarantee import Guarantee
 from fl.report.facts import Answer, Facts, Place, Round
 from fl.report.facts.gather import gather
@@ -104,8 +104,8 @@ class Trial:
         return _seed(self.facts)
 
     @property
-    def _directions(self) -> Mapping[str, str]:
-        return _declared_directions(self.facts.config)
+    def directions(self) -> Mapping[str, str]:
+        return declared_directions(self.facts.config)
 
     @property
     def is_finished(self) -> bool:
@@ -160,11 +160,11 @@ class Trial:
         No site is worst by a metric without a known direction.
         """
         number = max((number for number in self.at_sites if self.spread(number, metric)), default=None)
-        if number is None or not direction_of(metric, self._directions):
+        if number is None or not direction_of(metric, self.directions):
             return None
         values = self.spread(number, metric)
         ranked = sorted(
-            values, key=lambda site: (badness(metric, values[site], directions=self._directions), site), reverse=True
+            values, key=lambda site: (badness(metric, values[site], directions=self.directions), site), reverse=True
         )
         last = ranked[: math.ceil(DECILE * len(ranked))]
         return Fairness(
@@ -186,24 +186,24 @@ def badness(metric: str, value: float, *, directions: Mapping[str, str] | None =
     return -value if direction == "higher" else value
 
 
-def _directions_of(trials: Iterable[Trial]) -> dict[str, str]:
+def directions_of(trials: Iterable[Trial]) -> dict[str, str]:
     """Return the directions that any of the runs declares, without those that another run contradicts."""
-    pairs = {pair for trial in trials for pair in trial._directions.items()}
+    pairs = {pair for trial in trials for pair in trial.directions.items()}
     counts = Counter(name for name, _ in pairs)
     return {name: direction for name, direction in sorted(pairs) if counts[name] == 1}
 
 
-def _comparable(trials: Sequence[Trial], stated: Mapping[str, str] | None = None) -> list[Trial]:
+def comparable(trials: Sequence[Trial], stated: Mapping[str, str] | None = None) -> list[Trial]:
     """Give runs the same directions and, if any is personalised, all of them ``personalised_`` metrics.
 
     Without personalisation, each site uses the global model, so the metrics are those of its last evaluation there.
     The ``stated`` directions replace those of the runs.
     """
-    directions = {**_directions_of(trials), **(stated or {})}
+    directions = {**directions_of(trials), **(stated or {})}
     found = []
     is_personalised = any(trial.facts.summary.personalisation for trial in trials)
     for trial in trials:
-        if directions != trial._directions:
+        if directions != trial.directions:
             evaluation = {**trial.facts.config.get("evaluation", {}), "directions": directions}
             facts = dataclasses.replace(trial.facts, config={**trial.facts.config, "evaluation": evaluation})
             trial = dataclasses.replace(trial, facts=facts)

@@ -106,7 +106,7 @@ def variants(trials: Sequence[Trial]) -> tuple[Variant, ...]:
         configs[key] = config
     differing = _differing([*configs.values()])
     settings = [{name: configs[key].get(name) for name in differing} for key in groups]
-    labels = _labels(settings) if differing else [trials[0].facts.run.name] if trials else []
+    labels = variant_labels(settings) if differing else [trials[0].facts.run.name] if trials else []
     return tuple(
         Variant(label, tuple(_one_per_seed(group)), setting)
         for label, group, setting in zip(labels, groups.values(), settings, strict=True)
@@ -171,7 +171,7 @@ def _one_per_seed(trials: Iterable[Trial]) -> list[Trial]:
     return [by_seed[seed] for seed in sorted(by_seed)]
 
 
-def _labels(settings: Sequence[Mapping[str, Any]]) -> list[str]:
+def variant_labels(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Name each variant by the settings that differ, so that no effect is credited to one setting of several.
 
     Options that follow from a strategy's name, or from a feature being on, are left out. Beyond ``MAX_LABEL_SETTINGS``

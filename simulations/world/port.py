@@ -19,7 +19,7 @@ from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
 from fl.protocol.activity import State
 from fl.protocol.hours import Spans
-from fl.protocol.operations import _COMPARE_BASELINE, _TRAIN_BASELINE, InitialStep, asks_for_update, operation_of
+from fl.protocol.operations import COMPARE_BASELINE, TRAIN_BASELINE, InitialStep, asks_for_update, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
 from simulations.engine.site_stores import SiteStores
@@ -117,7 +117,7 @@ class SimulatedSites:
         self._in_progress: deque[_PendingReply] = deque()
         self._results: Iterator[Reply] = iter(())
         self._late: list[_PendingReply] = []
-        self._errors = SiteErrors()
+        self.errors = SiteErrors()
 
     def use_split(self, method: str) -> None:
         """See ``fl.protocol.port.SplitAware``."""
@@ -144,7 +144,7 @@ class SimulatedSites:
         else:
             self._end_request()
         self._request = request
-        self._errors.begin(request)
+        self.errors.begin(request)
         self._model = Model(model.layout, model.vector_P.copy()) if model else None
         down_bytes = self._model.layout.size_bytes if self._model else 0
         up_bytes = down_bytes if request.phase == "train" or request.stage == "mask" else 0
@@ -182,13 +182,13 @@ class SimulatedSites:
         if self._time and is_silent:
             self._time.advance(until_s)
 
-    def _states(self, sites: Collection[str]) -> Mapping[str, State]:
+    def states(self, sites: Collection[str]) -> Mapping[str, State]:
         """See ``ReportsActivity``. A dropout is silent, and no other run shares the sites."""
         if not self._time:
             return {}
         return {one.site: State.WORKING for one in (*self._in_progress, *self._waiting) if one.site in sites}
 
-    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+    def withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
         """See ``ReportsActivity``. Earlier requests do not occupy a simulated site."""
         if superseded_for_s is None:
             self._requeue()
@@ -230,9 +230,9 @@ class SimulatedSites:
     def _finish_reply(self, reply: Reply, pending: _PendingReply) -> Reply:
         """Save the site's state, apply its attack to the reply, and add the simulated costs to the report."""
         if isinstance(reply, ReplyWithState) and reply.error:
-            self._errors.record(reply.site, reply.request, reply.error)
+            self.errors.record(reply.site, reply.request, reply.error)
             sends_noise = not reply.failure and asks_for_update(reply.request)  # under site-level privacy
-            if sends_noise and self._errors.all_raised(self.online()):
+            if sends_noise and self.errors.all_raised(self.online()):
                 raise TooFewSitesError(f"round {reply.request.round}: the task failed at every site")
         if self._stores:
             self._stores.save(reply)
@@ -252,7 +252,7 @@ class SimulatedSites:
     def _executor(self) -> Executor:
         """Return the executor for the current request."""
         phase = self._request.phase if self._request else None
-        if self._request and not self._request.options.keys().isdisjoint((_TRAIN_BASELINE, _COMPARE_BASELINE)):
+        if self._request and not self._request.options.keys().isdisjoint((TRAIN_BASELINE, COMPARE_BASELINE)):
             return self._sequential  # the others have the rounds' task options, or compute only private sums
         if self._request and not self._request.round and isinstance(operation_of(self._request), InitialStep):
             return self._sequential

@@ -41,7 +41,7 @@ def test_a_run_fails_with_the_cause_if_its_serverapp_cannot_be_imported(tmp_path
         log = (superlink / "serverapp.log").read_text()
         assert "Traceback" in log
         assert "serverapp_process.py" in log
-        assert not database._tasks(superlink / "state.db")[1]  # so that SuperLink launches no further ServerApp
+        assert not database.tasks(superlink / "state.db")[1]  # so that SuperLink launches no further ServerApp
 
         (path / "broken").unlink()
         (run,) = (federation.home / "runs").iterdir()

@@ -92,7 +92,7 @@ class Federation:
     def wait_for_standby(self, **expected):
         for site, names in ({"site-1": set(), "site-2": {"runner"}, "site-3": set()} | expected).items():
             self.wait(lambda site=site, names=names: self.running(site) == names, f"the standby of {site}")
-        self.wait(lambda: self.centre.home._standby.exists() and not self.centre.pids("flower-super"), "standby")
+        self.wait(lambda: self.centre.home.standby.exists() and not self.centre.pids("flower-super"), "standby")
 
     def finish(self, journal):
         self.wait(lambda: load_state(journal).status in ("completed", "failed"), "the run")
@@ -129,7 +129,7 @@ def test_an_idle_federation_keeps_only_what_it_needs_and_is_healthy(it):
     assert (done.returncode, json.loads(done.stdout)["standby"]) == (0, ["runner", "supernode"])
     assert it.client.fleet().counts == {"ready": 4}
     assert not it.client.status().troubles
-    assert it.centre.home._standby.exists()  # none of this has started SuperLink
+    assert it.centre.home.standby.exists()  # none of this has started SuperLink
 
 
 def test_a_secure_run_starts_what_it_needs_and_data_parallel_training_changes_nothing(it):
@@ -186,7 +186,7 @@ def test_a_site_stays_warm_during_a_run_and_a_stopped_run_ends_all_ranks(it, tmp
     it.wait(lambda: sum(isinstance(line.event, events.UpdateLanded) for line in read(journal)) == 3, "the others")
     time.sleep(2 * AFTER_S)  # the standby that must not begin
     assert it.running("site-3") == {"runner"}
-    assert not it.centre.home._standby.exists()
+    assert not it.centre.home.standby.exists()
     assert fl("run", "stop", journal.name, home=it.centre.home.path).returncode == 0
     it.wait_for_standby()
     assert not [rank for rank in ranks if rank.is_running() and rank.status() != "zombie"]
@@ -221,7 +221,7 @@ def test_a_site_in_standby_that_stops_or_dies_goes_offline(it):
     it.wait(lambda: all(it.centre.sites.children[site].lives == 2 for site in ("site-1", "site-3")), "the restarts")
     for site in ("site-1", "site-3"):
         it.wait((it.centre.folder / site / "runner.standby").exists, f"the standby of {site}")
-    it.wait(it.centre.home._standby.exists, "the standby of SuperLink")
+    it.wait(it.centre.home.standby.exists, "the standby of SuperLink")
     it.centre.sites.stop("site-1", timeout_s=60)
     # The site does not wait for SuperLink to start, but this query does. A lease would last for at least 30 s more.
     assert it.nodes()["site-2"] == "online"

@@ -124,7 +124,7 @@ def test_each_layer_has_an_entry_for_each_kind():
     assert set(ENGINES) == {kind for kind in KINDS if not kind.has_rounds}
     assert set(_PAGES) == set(KINDS)
     assert set(RESULT_FORMATS) == {kind for kind in KINDS if not kind.has_rounds}
-    assert set(query_result._PRINTERS) == {question for kind in KINDS for question in kind.questions}
+    assert set(query_result.PRINTERS) == {question for kind in KINDS for question in kind.questions}
 
 
 @every_kind

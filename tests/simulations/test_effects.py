@@ -74,7 +74,7 @@ def without_effect(scenario):
 
 
 def all_keys():
-    tables = {"task": [*map(registry._import, registry.BUILT_IN.values())], "strategy": STRATEGIES.values()}
+    tables = {"task": [*map(registry.import_class, registry.BUILT_IN.values())], "strategy": STRATEGIES.values()}
     for name, hint in (type_hints(RunConfig) | type_hints(Scenario)).items():
         tables.setdefault(name, [*filter(dataclasses.is_dataclass, (hint, *typing.get_args(hint)))])
     del tables["config"]

@@ -69,7 +69,7 @@ def test_a_run_does_not_resume_from_the_infinite_state_of_an_earlier_release(tmp
             raise KeyboardInterrupt
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(spool, "_is_finite", lambda vector: True)
+        earlier_release.setattr(spool, "is_finite", lambda vector: True)
         with pytest.raises(KeyboardInterrupt):
             simulate(tmp_path, "fedadam", tables={"hostile": [NOISE]}, progress=interrupt)
     with pytest.raises(RunError, match=r"cannot resume after round 2.*second_moment"):

@@ -6,5 +6,5 @@ from server import journals
 def create_journal(runs, config):
     """Return the directory of a new run's journal."""
     directory = journals.create_directory(runs, config.run.name)
-    journals._create_in(directory, config)
+    journals.create_in(directory, config)
     return directory

@@ -11,7 +11,7 @@ from pathlib import Path
 from fastapi import FastAPI
 
 from edge.console import app
-from edge.home import Home, _ConsoleSettings
+from edge.home import ConsoleSettings, Home
 from edge.owner import admission, egress
 from edge.owner.approvals import store
 from edge.spool import studies
@@ -47,7 +47,7 @@ def hospital(folder: Path) -> Home:
 
 
 def console_of(home: Home) -> FastAPI:
-    return app.create(home, _ConsoleSettings())
+    return app.create(home, ConsoleSettings())
 
 
 def submit(home, **options):

@@ -11,7 +11,7 @@ import httpx
 
 from edge.console import users
 from edge.console.server import Console
-from edge.home import _ConsoleSettings
+from edge.home import ConsoleSettings
 from fl.system.network.ports import free_port
 
 
@@ -19,7 +19,7 @@ from fl.system.network.ports import free_port
 def running(home, address="", **settings):
     """Yield a console with its ``url`` and its application's ``state``."""
     address = address or f"127.0.0.1:{free_port(reserve=True)}"
-    console = Console(home, _ConsoleSettings(address=address, **settings))
+    console = Console(home, ConsoleSettings(address=address, **settings))
     console.url = f"{'https' if 'tls_cert' in settings else 'http'}://{address}"
     console.state = console.config.app.state
     thread = threading.Thread(target=console.run, args=([console.socket],))

@@ -9,7 +9,7 @@ import datetime
 from sqlalchemy import select
 
 from fl.errors import UnreachableError
-from fl.flower.wire.control import FlowerRun, _FailedError
+from fl.flower.wire.control import FailedError, FlowerRun
 from fl.journal import events
 from fl.journal.event_log import Journal
 from server.actions import Actions
@@ -20,7 +20,7 @@ from server.store.tables import Run
 from tests.support import members
 
 ADA = Actor(who="ada", via="web")
-SERVER_ERROR = _FailedError("cannot start the run: the SuperLink failed with status 500")
+SERVER_ERROR = FailedError("cannot start the run: the SuperLink failed with status 500")
 RUN_FILE = '[task]\nname = "digits"\n[run]\nname = "trial"\nrounds = 2\n'
 
 

@@ -102,7 +102,7 @@ def bundled(directory, source=SCRIPT, *, code=None, files=None, **task):
     write(directory, {"train.py": source, **(files or {})})
     tables = {"task": {"name": "train.py", "arguments": "--data {data}", **task}, "code": code or {}}
     config = RunConfig.from_dict(tables)
-    return config.task, signing._task_bundle(plugins.module_files(config.task["name"], directory, code=config.code))
+    return config.task, signing.task_bundle(plugins.module_files(config.task["name"], directory, code=config.code))
 
 
 def old_python(version):

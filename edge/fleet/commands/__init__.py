@@ -61,7 +61,7 @@ def plan(
     session = open_session(file, home, names, labels)
     plans = _plans(session, parallel)
     print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
-    session._warn_of_versions()
+    session.warn_of_versions()
     _raise_unless_up_to_date(plans)
 
 
@@ -123,7 +123,7 @@ def apply(
             site.must_rejoin = rejoin and name in (names or ())
         if not as_json:
             _print_initial_policies(session)
-        session._warn_of_versions()
+        session.warn_of_versions()
         _run_rollout(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
 
 

@@ -119,7 +119,7 @@ def doctor(
     except UnreachableError as error:
         console.say(f"the gateway's certificate is not verified: {error.message}")
         arguments = {}
-    session._warn_of_versions()
+    session.warn_of_versions()
     answers = run_on_sites(session, "examine", parallel, arguments, executes=False)
     now = datetime.datetime.now(datetime.UTC)
     found = {

@@ -46,7 +46,7 @@ class Session:
             if file is not None:
                 read_credentials(file)
 
-    def _warn_of_versions(self) -> None:
+    def warn_of_versions(self) -> None:
         versions = [
             (desired.site.distro, cluster_versions.desired_version(desired)) for desired in self.wanted.values()
         ]

@@ -145,7 +145,7 @@ def _centre(address: str | None) -> tuple[list[str], Path | None]:
     if address:
         split_address("--centre", address)
     try:
-        facts = CentreCommand(CentreSection(command=(supervision.program("fl"),)))._describe()
+        facts = CentreCommand(CentreSection(command=(supervision.program("fl"),))).describe()
     except UnreachableError as err:
         fix = "create a centre with fl server init, or log in to one with fl server login"
         if not address:

@@ -135,7 +135,7 @@ def _standing(policy: Policy, entry: Entry, need: Need) -> Standing:
 
 def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
     """Describe what is new since ``fl site study show``, or without that, since the last request and approval."""
-    seen = store._read_shown(home, entry.scope)
+    seen = store.read_shown(home, entry.scope)
     if seen is None:
         gaps = {*entry.notes.gaps, *policy_gaps.items(gap for gap in need.gaps if gap in entry.gaps)}
         if entry.notes.files == binding.files_digest(home):

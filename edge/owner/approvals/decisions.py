@@ -126,17 +126,17 @@ def revoke(
     _record(home, entry, decision, by=by, check=check)
 
 
-def _lift(home: Home, policy: Policy, entry: Entry, *, by: str = "", check: binding.Check | None = None) -> None:
+def lift(home: Home, policy: Policy, entry: Entry, *, by: str = "", check: binding.Check | None = None) -> None:
     """Let the policy decide again on the studies that are related to a rejected or revoked one, which stays blocked."""
     _check_enabled(policy, entry)
     with binding.deciding(home, entry, check):
-        if not store._is_remembered(home, entry):
+        if not store.is_remembered(home, entry):
             hint = "name a rejected or revoked study; fl site study list shows which ones hold others"
             if entry.held_by:
                 hint = f"name the study that holds it: fl site study lift {entry.held_by[0]}"
             raise ConfigError(f"study {entry.id} holds no related studies", hint=hint)
         egress.record_decision(home, history.LIFTED, entry.study, dataset=entry.scope.dataset, study_id=entry.id, by=by)
-        store._forget(home, entry.scope)
+        store.forget(home, entry.scope)
 
 
 def _count_people(home: Home, policy: Policy, entry: Entry) -> People:
@@ -211,7 +211,7 @@ def _record(
     with binding.deciding(home, entry, check):
         _log(home, entry, decision, until, risks=risks)
         if decision.verdict != "approved":  # first, because a hold counts only together with its decision
-            store._remember(home, entry)
+            store.remember(home, entry)
         store.write_decision(home, entry.scope, decision)
         if decision.verdict == "approved":
             held_studies.release(home, entry.scope.digest, entry.hold, key)

@@ -289,7 +289,7 @@ def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, n
         personalisation=_personalisation(request),
         exceeded_s=entry.decision.at_s if entry.decision and is_exceeded else None,
     )
-    found = store._with_related(dataclasses.replace(entry, notes=notes), store._remembered(home))
+    found = store.with_related(dataclasses.replace(entry, notes=notes), store.remembered(home))
     if found.state(now_s) not in ("pending", "expired"):
         return found
     runs = entry.notes.waiting_runs | {request.study.run: request.run_id}
@@ -316,12 +316,12 @@ def _save(home: Home, known: Entry | None, entry: Entry, bundle: bytes) -> None:
         except (StoreFullError, StorageError):
             if entry.state(now_s) != "allowed" and entry.decision is None:
                 raise
-        store._delete_superseded(home, entry)
+        store.delete_superseded(home, entry)
         return
     with contextlib.suppress(StorageError):  # the decision does not depend on these writes
         store.keep_code(home, entry.scope, bundle)
         if any(getattr(known, key) != getattr(entry, key) for key in ("study", "standing", "gaps", "notes")):
             store.update(home, entry)
-            store._delete_superseded(home, entry)
+            store.delete_superseded(home, entry)
         elif now_s - known.last_s > store.TOUCH_INTERVAL_S or known.state(known.last_s) != known.state(now_s):
             store.touch(home, known.scope, now_s)

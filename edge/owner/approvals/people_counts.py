@@ -322,7 +322,7 @@ def _count_against_earlier(
     population = source.dataset().population
     unrelated = {name for name, dataset in datasets.load(home).items() if dataset.population != population}
     for other in store.entries(home):
-        was_approved = store._was_approved(home, other.scope)
+        was_approved = store.was_approved(home, other.scope)
         was_allowed = other.standing == "allowed" and not other.notes.was_always_held
         if other.scope.digest == source.scope.digest or not (was_approved or was_allowed):
             continue
@@ -372,7 +372,7 @@ def _parts(scope: Scope) -> list[_Part]:
                 _Part(table, subgroup.parent, f"{subgroup.by}: {subgroup.level}", subgroup.by)
                 if subgroup
                 else _Part(table, name)
-                for name, (table, _, subgroup) in load(Study, options)._expanded.items()
+                for name, (table, _, subgroup) in load(Study, options).expanded.items()
             ]
     return [_Part(scope.settings)]
 

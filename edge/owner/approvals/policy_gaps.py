@@ -24,7 +24,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RefusedError
 from fl.flower.records import RunFileJob
 from fl.policy import row_selections
-from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
+from fl.policy.analyses import BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.request import is_fit_request
 from fl.policy.site_checks import app_gap
@@ -263,7 +263,7 @@ def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:
     ]
     is_by_site = any(table.get("by_site") for table in tables_of(request.job.task))
     if is_by_site and not policy.analyses.site_estimates:
-        gaps.append(Gap.of(_BY_SITE, "by_site"))
+        gaps.append(Gap.of(BY_SITE, "by_site"))
     return gaps
 
 

@@ -71,7 +71,7 @@ def find(policy: Policy, scope: Scope, site: Site, read: Callable[[], Reading]) 
             reading = read()
             policy.data.check_rows(len(reading.rows_N))
             policy.data.check_people(None if reading.people_N is None else len(set(reading.people_N)))
-        elif withheld := analysis_checks._check_parts(job):
+        elif withheld := analysis_checks.check_parts(job):
             yield from _of_subgroups(job, withheld)
     except PolicyError as err:
         yield Refusal(reason=err.message)
@@ -83,9 +83,9 @@ def _of_subgroups(job: DecodedRequest, withheld: set[str]) -> Iterator[Refusal]:
     assert isinstance(study, Study)
     refusals = {
         variable: Refusal(subgroup=variable, reason="they share a column with one that is too small", is_fatal=False)
-        for variable in study._variables_of(withheld)
+        for variable in study.variables_of(withheld)
     }
-    for name, subgroup in study._subgroups().items():
+    for name, subgroup in study.subgroups().items():
         if subgroup.by not in refusals:
             continue
         part = study._parts()[name]
@@ -96,4 +96,4 @@ def _of_subgroups(job: DecodedRequest, withheld: set[str]) -> Iterator[Refusal]:
             reason = f"in one of them, {err.message}"
             refusals[subgroup.by] = Refusal(subgroup=subgroup.by, reason=reason, is_fatal=False)
     for variable, refusal in refusals.items():
-        yield dataclasses.replace(refusal, used_by=tuple(study._analyses_using(variable)))
+        yield dataclasses.replace(refusal, used_by=tuple(study.analyses_using(variable)))

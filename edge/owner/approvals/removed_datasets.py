@@ -37,7 +37,7 @@ def last_name(history: dataset_identity.History, entry: store.Entry) -> str:
 def needs_warning(home: Home, name: str, entry: store.Entry, population: str) -> bool:
     """Whether a study on the removed dataset ``name`` may share people with a population, and is not settled."""
     with contextlib.suppress(FLError):
-        populations = {removed["population"] for removed in dataset_edits._removed(home) if removed["name"] == name}
+        populations = {removed["population"] for removed in dataset_edits.read_removed(home) if removed["name"] == name}
         if populations and population not in populations:
             return False
     return entry.last_s > settled(home).get(name, 0.0)

@@ -13,7 +13,7 @@ from fl.config.fields import field_values
 from fl.config.task_specs import spec_of
 from fl.data.holdout import Holdout
 
-_DEFAULT_MIN_CELL = 5
+DEFAULT_MIN_CELL = 5
 """The output control that an approval binds if its request, such as a description, stated none."""
 
 ID_LENGTH = 12
@@ -78,7 +78,7 @@ class Scope:
         )
 
     def _binds(self, other: Scope) -> bool:
-        is_lower = other.min_cell is not None and other.min_cell < (self.min_cell or _DEFAULT_MIN_CELL)
+        is_lower = other.min_cell is not None and other.min_cell < (self.min_cell or DEFAULT_MIN_CELL)
         return not is_lower and Holdout(**self.holdout or {}).covers(Holdout(**other.holdout or {}))
 
     def _value_lists(self) -> dict[tuple[str, ...], list[Any]]:

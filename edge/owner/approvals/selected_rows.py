@@ -103,7 +103,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         found = _of_table(table, site)
         _read_columns(found, source, table)
         if isinstance(task, Analysis):
-            screening = task.source()._screen(table, task.optional_columns(), task._nullable_at(site))
+            screening = task.source().screen(table, task.optional_columns(), task._nullable_at(site))
             found.gaps = screening.gaps
             criteria = screening.criteria
         else:
@@ -144,7 +144,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
 
 
 def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -> None:
-    for name, expression in task._expansion.roles.items():
+    for name, expression in task.expansion.roles.items():
         values_N = np.full(len(found.rows_N), expression.evaluate(columns))
         if name in (task.by, task.event):
             found.add_levels(name, expression.levels or ("no", "yes"), values_N)
@@ -160,11 +160,11 @@ def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -
     found.levels["task.until"] = {"followed longer": ~is_on_grid_N, "others": is_on_grid_N}
     found.levels["task.step"] = {f"interval {i}": index_N == i for i in np.unique(index_N)}
     if task.times:
-        period_N = np.searchsorted(task._named(), index_N)
+        period_N = np.searchsorted(task.named(), index_N)
         found.levels["task.times"] = {f"period {i}": period_N == i for i in np.unique(period_N)}
     # The intervals of a binary column are its two groups, and a time such as 100 * age + stage is a cross table.
     is_binary = len(np.unique(time_N[used_N])) <= 2
-    is_combined = task.time in task._expansion.roles and len(parse(task.time, "task.formula").columns) > 1
+    is_combined = task.time in task.expansion.roles and len(parse(task.time, "task.formula").columns) > 1
     if not (is_binary or is_combined):
         found.intervals = ("task.step", "task.times")
 
@@ -172,7 +172,7 @@ def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -
 def _of_table(table: tables.Table, site: Site) -> Reading:
     parts = [table.first, table.second] if isinstance(table, ConcatenatedTable) else [table]
     rows_N = np.array([part.row(i) * 2 + k for k, part in enumerate(parts) for i in range(part.num_rows)], np.int64)
-    person = next((name for name in parts[0]._columns if site.access.is_id(name, site.task)), None)
+    person = next((name for name in parts[0].columns if site.access.is_id(name, site.task)), None)
     return Reading(parts[0].path, rows_N, of_group(table, person, np.arange(len(rows_N))).hashes_N if person else None)
 
 

@@ -176,8 +176,8 @@ class Entry:
 
 def entries(home: Home) -> list[Entry]:
     """Return all studies, the most recently requested first. A damaged study is skipped until it is requested again."""
-    holds = _remembered(home)
-    found = [_with_related(entry, holds) for entry in _read_all(home, home.approvals.glob("studies/*/*.json"))]
+    holds = remembered(home)
+    found = [with_related(entry, holds) for entry in _read_all(home, home.approvals.glob("studies/*/*.json"))]
     found = [dataclasses.replace(entry, hold=held_studies.read(home, entry.scope.digest)) for entry in found]
     return sorted(found, key=lambda entry: -entry.last_s)
 
@@ -264,7 +264,7 @@ def write_decision(home: Home, scope: Scope, decision: Decision) -> None:
     Raises:
         StorageError: If the disk is full; the previous decision then stays in force.
     """
-    if decision.verdict == "rejected" and _was_approved(home, scope):
+    if decision.verdict == "rejected" and was_approved(home, scope):
         _write(_decision_path(home, scope).with_suffix(".approved"), b"")
     write_coverage(home, scope, decision)
     fields = {key: getattr(decision, key) for key in ("verdict", "at_s", "until_s", "reason", "signature")}
@@ -357,13 +357,13 @@ def write_coverage(home: Home, scope: Scope, decision: Decision) -> None:
         _write(coverage_path(home, scope, decision), json.dumps(fields, indent=1).encode())
 
 
-def _read_shown(home: Home, scope: Scope) -> Coverage | None:
+def read_shown(home: Home, scope: Scope) -> Coverage | None:
     with contextlib.suppress(*_DAMAGED):
         return Coverage.from_json(json.loads(_shown_path(home, scope).read_bytes()))
     return None
 
 
-def _write_shown(home: Home, scope: Scope, coverage: Coverage) -> None:
+def write_shown(home: Home, scope: Scope, coverage: Coverage) -> None:
     with contextlib.suppress(StorageError):  # whoever cannot write here cannot approve either
         _write(_shown_path(home, scope), json.dumps(coverage.to_json()).encode())
 
@@ -378,7 +378,7 @@ def _delete_outdated(home: Home, scope: Scope, decision: Decision) -> None:
             path.unlink()
 
 
-def _remembered(home: Home) -> list[Entry]:
+def remembered(home: Home) -> list[Entry]:
     """Return the studies that hold related ones. The copy and the study's own file each survive the other's damage."""
     holds: list[Entry] = []
     for path in sorted(home.approvals.glob("remembered/*.json")):
@@ -386,21 +386,21 @@ def _remembered(home: Home) -> list[Entry]:
     return [entry for entry in holds if entry.is_blocked]
 
 
-def _with_related(entry: Entry, holds: Sequence[Entry]) -> Entry:
+def with_related(entry: Entry, holds: Sequence[Entry]) -> Entry:
     if entry.is_blocked:
         return entry
     return dataclasses.replace(entry, held_by=tuple(other.id for other in holds if entry.relation_to(other)))
 
 
-def _remember(home: Home, entry: Entry) -> None:
+def remember(home: Home, entry: Entry) -> None:
     _write(_remembered_path(home, entry.scope), _encode(entry))
 
 
-def _is_remembered(home: Home, entry: Entry) -> bool:
+def is_remembered(home: Home, entry: Entry) -> bool:
     return entry.is_blocked and _remembered_path(home, entry.scope).exists()
 
 
-def _forget(home: Home, scope: Scope) -> None:
+def forget(home: Home, scope: Scope) -> None:
     path = _remembered_path(home, scope)
     with writing(path):
         path.unlink()
@@ -416,7 +416,7 @@ def _encode(entry: Entry) -> bytes:
     return json.dumps(fields).encode()
 
 
-def _was_approved(home: Home, scope: Scope) -> bool:
+def was_approved(home: Home, scope: Scope) -> bool:
     """Whether a study was ever approved, even with an earlier key."""
     path, decision = _decision_path(home, scope), read_decision(home, scope)
     return (path.with_suffix(".approved") if decision and decision.verdict == "rejected" else path).exists()
@@ -488,7 +488,7 @@ def _superseded(home: Home) -> list[str]:
     return [path.name for path in home.approvals.glob("superseded/*")]
 
 
-def _delete_superseded(home: Home, entry: Entry) -> None:
+def delete_superseded(home: Home, entry: Entry) -> None:
     """Delete the same submitter's undecided study that only lacks this one's purpose, as after a data check.
 
     No decision carries over. If a run still waits for the deleted study, its next request restores it.

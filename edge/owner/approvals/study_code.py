@@ -113,12 +113,12 @@ def read_code(home: Home, digest: str) -> dict[str, bytes]:
 def _has_generated_project(contents: Mapping[str, bytes]) -> bool:
     """Whether ``pyproject.toml`` is the one that fedfleet generates. The centre could send any other."""
     try:
-        expected = signing.project_of({signing.PYPROJECT: signing._TASK_PYPROJECT.encode()})
+        expected = signing.project_of({signing.PYPROJECT: signing.TASK_PYPROJECT.encode()})
         if project := manifest.of_files(contents):
             expected["project"]["dependencies"] = list(project.requirements)
     except ConfigError:
         return False
-    return contents.get(signing.PYPROJECT) in (signing._TASK_PYPROJECT.encode(), tomli_w.dumps(expected).encode())
+    return contents.get(signing.PYPROJECT) in (signing.TASK_PYPROJECT.encode(), tomli_w.dumps(expected).encode())
 
 
 def last_approved(home: Home, entry: Entry, allowed: Collection[str]) -> Entry | None:

@@ -9,12 +9,12 @@ from typing import Any
 
 from edge.owner.approvals import reasons
 from edge.owner.approvals.quoting import quote
-from edge.owner.approvals.scope import _DEFAULT_MIN_CELL
+from edge.owner.approvals.scope import DEFAULT_MIN_CELL
 from edge.owner.approvals.store import Entry
 from fl.config.task_specs import kinds_in, tables_of
 from fl.config.time_windows import find_zone
 from fl.data import row_rule
-from fl.policy.analyses import _BY_SITE, DISCLOSES
+from fl.policy.analyses import BY_SITE, DISCLOSES
 from fl.policy.loader import Policy
 from fl.projects import script
 from fl.protocol.protection import MinimumProtection
@@ -137,7 +137,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
     is_app = scope.kind == "Flower app"
     protection = MinimumProtection.decode(scope.protection).describe() if not is_app else None
     if protection and reveals_site(entry):
-        protection += f"; {_BY_SITE}"
+        protection += f"; {BY_SITE}"
     return StudySummary(
         id=entry.id,
         digest=scope.digest,
@@ -157,7 +157,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         settings=scope.settings,
         holdout=scope.holdout,
         mapping=scope.mapping,
-        min_cell=None if scope.mapping is None else scope.min_cell or _DEFAULT_MIN_CELL,
+        min_cell=None if scope.mapping is None else scope.min_cell or DEFAULT_MIN_CELL,
         row_rule=None if is_app else _describe_row_rule(entry),
         held_by=() if entry.own_state(now_s) == "approved" else entry.held_by,
         unconfirmed=entry.unconfirmed,

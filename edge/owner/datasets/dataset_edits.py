@@ -109,7 +109,7 @@ def remove(home: Home, name: str, *, key: Ed25519PrivateKey | None = None) -> li
             raise unknown("dataset", name, remaining)
         dataset = remaining.pop(name)
         entry = {"name": name, "path": str(dataset.path), "population": dataset.population}
-        earlier = [it for it in _removed(home) if it != entry]
+        earlier = [it for it in read_removed(home) if it != entry]
         removed = state_directory.contract([*earlier, entry], home.path)
         write_atomic(home.removed_datasets, tomli_w.dumps({"removed": removed}), mode=0o600)
         text = _without(read_text(home.datasets), name)
@@ -120,7 +120,7 @@ def remove(home: Home, name: str, *, key: Ed25519PrivateKey | None = None) -> li
     return list(remaining)
 
 
-def _rename(home: Home, name: str, new_name: str, key: Ed25519PrivateKey | None) -> None:
+def rename(home: Home, name: str, new_name: str, key: Ed25519PrivateKey | None) -> None:
     """Change the name in a dataset's headers."""
     check_dataset_name(new_name)
     with _editing(home, key):
@@ -137,7 +137,7 @@ def _rename(home: Home, name: str, new_name: str, key: Ed25519PrivateKey | None)
         _write(home, "".join(lines), expected, key)
 
 
-def _set_allowed(home: Home, dataset: Dataset, allow: Mapping[str, Any], key: Ed25519PrivateKey | None) -> Dataset:
+def set_allowed(home: Home, dataset: Dataset, allow: Mapping[str, Any], key: Ed25519PrivateKey | None) -> Dataset:
     """Replace a dataset's ``allow`` table, unless the dataset has changed since it was read."""
     with _editing(home, key):
         before, name = datasets.load(home), dataset.name
@@ -191,7 +191,7 @@ def _without(text: str, name: str, *, only_allow: bool = False) -> str:
     return re.sub(r"\n{3,}(?=[\[#]|\Z)", "\n\n", "".join(kept + trailing)).rstrip("\n") + "\n"
 
 
-def _removed(home: Home) -> list[dict[str, str]]:
+def read_removed(home: Home) -> list[dict[str, str]]:
     entries = read_toml(home.removed_datasets).get("removed") if home.removed_datasets.exists() else []
     keys = ("name", "path", "population")
     if not isinstance(entries, list) or not all(
@@ -208,7 +208,7 @@ def _population(home: Home, site: SiteFile, name: str, path: Path, requested: st
         ConfigError: If they have another population than the requested one, or several.
     """
     known = [(f"the dataset {it.name}", it.name, it.path, it.population) for it in datasets.load(home).values()]
-    for entry in _removed(home):
+    for entry in read_removed(home):
         known.append((f"the removed dataset {entry['name']}", entry["name"], Path(entry["path"]), entry["population"]))
     if site.data_dir is not None and "" in ledger_paths(home.secagg):
         known.append(("data_dir", "", real_path(site.data_dir), ""))

@@ -87,10 +87,10 @@ def record(
         "outcome": outcome,
         **_describe_study(request.study),
         "run_id": str(request.run_id),
-        "request": _text(release.request if release else request.message_type),
-        "app": _text(request.app_digest),
+        "request": printable_text(release.request if release else request.message_type),
+        "app": printable_text(request.app_digest),
         "builtin": request.is_builtin,
-        "dataset": _text(dataset or request.study.dataset or DEFAULT_DATASET),
+        "dataset": printable_text(dataset or request.study.dataset or DEFAULT_DATASET),
         **_describe_columns(release.columns if release else ()),
         "rows": _number(release and release.rows),
         "bytes": bytes_sent,
@@ -103,11 +103,11 @@ def record(
         "granted": granted or None,
         "repeated": is_repeated or None,
         "round": _number(request.job and request.job.request.round),
-        "claimed_protection": _text(protection) if release and not is_verified else None,
+        "claimed_protection": printable_text(protection) if release and not is_verified else None,
         "epsilon": _number(release and release.epsilon),
         "epsilon_total": _number(release and release.epsilon_total),
-        "refusal": _text(refusal, MAX_PURPOSE_CHARS) or None,
-        "error": _text(error, MAX_PURPOSE_CHARS) if error and outcome == "error" else None,
+        "refusal": printable_text(refusal, MAX_PURPOSE_CHARS) or None,
+        "error": printable_text(error, MAX_PURPOSE_CHARS) if error and outcome == "error" else None,
     }
     entry |= {key: value for key, value in optional.items() if value is not None}
     if request.is_builtin and request.job and entry["request"] == "analysis study":
@@ -177,20 +177,20 @@ def record_decision(
         StorageError: If the entry cannot be written.
     """
     entry = {
-        "outcome": _text(decision),
+        "outcome": printable_text(decision),
         **_describe_study(study),
-        "app": _text(app),
-        "dataset": _text(dataset or study.dataset or DEFAULT_DATASET),
+        "app": printable_text(app),
+        "dataset": printable_text(dataset or study.dataset or DEFAULT_DATASET),
         **_describe_columns(columns or ()),
         "study": study_id,
-        "required_protection": _text(protection, MAX_PURPOSE_CHARS),
+        "required_protection": printable_text(protection, MAX_PURPOSE_CHARS),
         **_describe_lists(settings=settings),
-        "until": _text(until),
+        "until": printable_text(until),
         **({"accepted_risk": True, **_describe_lists(risks=risks)} if risks else {}),
         **describe_owner(reason),
     }
     if by:
-        entry["user"] = _text(by)
+        entry["user"] = printable_text(by)
     with open_log(home.egress) as log:
         log.append("decision", entry, refusals={})
     if decision in ("rejected", "revoked"):
@@ -206,11 +206,11 @@ def record_withheld(
         "outcome": outcome,
         **_describe_study(request.study),
         "run_id": str(request.run_id),
-        "request": _text(request.message_type),
-        "dataset": _text(request.study.dataset or DEFAULT_DATASET),
+        "request": printable_text(request.message_type),
+        "dataset": printable_text(request.study.dataset or DEFAULT_DATASET),
         "study": study_id,
         "round": _number(request.job and request.job.request.round),
-        "reason": _text(reason, MAX_PURPOSE_CHARS),
+        "reason": printable_text(reason, MAX_PURPOSE_CHARS),
     }
     with open_log(home.egress) as log:
         record_policy(home, log)
@@ -238,7 +238,7 @@ def describe_owner(reason: str) -> Entry:
         user = getpass.getuser()
     except (KeyError, OSError):  # a container's user may have no name
         user = f"uid {os.getuid()}"
-    return {"user": _text(user), "reason": _text(reason, MAX_PURPOSE_CHARS)}
+    return {"user": printable_text(user), "reason": printable_text(reason, MAX_PURPOSE_CHARS)}
 
 
 def unprotected_datasets(home: Home) -> Mapping[str, str]:
@@ -263,27 +263,27 @@ def _ledger_changes(home: Home, log: Log, entry: Entry) -> Entry:
 
 
 def _describe_study(study: Study) -> Entry:
-    names = {key: _text(getattr(study, key)) for key in ("project", "submitter", "run")}
-    return {**names, "purpose": _text(study.purpose, MAX_PURPOSE_CHARS)}
+    names = {key: printable_text(getattr(study, key)) for key in ("project", "submitter", "run")}
+    return {**names, "purpose": printable_text(study.purpose, MAX_PURPOSE_CHARS)}
 
 
 def _describe_columns(columns: Iterable[str]) -> Entry:
     names = list(columns)
     more = {"more_columns": len(names) - MAX_COLUMNS} if len(names) > MAX_COLUMNS else {}
-    return {"columns": [_text(name) for name in names[:MAX_COLUMNS]], **more}
+    return {"columns": [printable_text(name) for name in names[:MAX_COLUMNS]], **more}
 
 
 def _describe_lists(**lists: Iterable[str]) -> Entry:
     found, left_bytes = Entry(), _MAX_TEXTS_BYTES
     for key, texts in lists.items():
-        cut = [_text(text, MAX_PURPOSE_CHARS) for text in texts]
+        cut = [printable_text(text, MAX_PURPOSE_CHARS) for text in texts]
         ends = [end for end in itertools.accumulate(len(json.dumps(text)) + 1 for text in cut) if end <= left_bytes]
         found |= {key: cut[: len(ends)], f"more_{key}": len(cut) - len(ends)}
         left_bytes -= max(ends, default=0)
     return {key: value for key, value in found.items() if value}
 
 
-def _text(value: object, limit: int = MAX_NAME_CHARS) -> str:
+def printable_text(value: object, limit: int = MAX_NAME_CHARS) -> str:
     text = str(value)[:limit]
     return text if text.isprintable() else printable(text)
 

@@ -11,7 +11,7 @@ import time
 
 from edge.home import Home
 from edge.owner.egress import withheld
-from edge.owner.egress.entries import _text, describe_owner
+from edge.owner.egress.entries import describe_owner, printable_text
 from edge.owner.egress.log import open_log
 from fl.causes import Cause
 from fl.errors import NotNowError, StorageError
@@ -102,6 +102,6 @@ def resume(home: Home, reason: str = "", *, by: str = "") -> bool:
 def _log(home: Home, outcome: str, reason: str, by: str) -> None:
     entry = {"outcome": outcome, **describe_owner(reason)}
     if by:
-        entry["user"] = _text(by)
+        entry["user"] = printable_text(by)
     with open_log(home.egress) as log:
         log.append("pause", entry, refusals={})

@@ -20,7 +20,7 @@ _STEPS = ("secure aggregation: ", "ping", "query.fedfleet_")
 _APPROVALS = {"owner": "the owner's approval", "policy": "the policy, without the owner's review"}
 
 
-def _is_silent_step(entry: Entry) -> bool:
+def is_silent_step(entry: Entry) -> bool:
     """Return whether a reply is a protocol step that verifiably carried nothing about the records."""
     is_empty = entry.get("protection") == "none" and not entry.keys() & {"damaged", "error", "refusal", "figures"}
     return is_empty and bool(entry.get("request", "").startswith(_STEPS))
@@ -93,7 +93,7 @@ class Totals:
         self.first, self.last = self.first or entry["time"], entry["time"]
         self.projects.add(entry.get("project", ""))
         self.runs.add(entry.get("run") or entry.get("run_id", ""))
-        if _is_silent_step(entry):
+        if is_silent_step(entry):
             self.steps += 1
             return
         for selection in entry.get("selections", ()):

@@ -87,7 +87,7 @@ class Permit:
         return dataset
 
     def _readmit(self, home: Home, policy: Policy, dataset: Dataset) -> None:
-        access = admission._decide(home, policy, self.request, dataset, is_repeat=True).access
+        access = admission.decide(home, policy, self.request, dataset, is_repeat=True).access
         if _identity(dataset, access) != _identity(self.dataset, self.access):
             raise _outdated("the dataset")
         if (policy, access) == (self.policy, self.access):

@@ -19,7 +19,7 @@ from fl.causes import Cause
 from fl.config.names import printable
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
-from fl.protocol.approval import _REVEALS, PENDING, probe_interval_s
+from fl.protocol.approval import PENDING, REVEALS, probe_interval_s
 from fl.secagg.differencing import Exposure
 
 MAX_RUNS = 64
@@ -82,6 +82,6 @@ def _run_of(request: SiteRequest) -> str:
 
 def _postpone(study_id: str, held: held_studies.CohortHold) -> NoReturn:
     now_s = time.time()
-    reason = f"{PENDING} of study {study_id}: {_REVEALS} {held.exposed}"
+    reason = f"{PENDING} of study {study_id}: {REVEALS} {held.exposed}"
     until_s = now_s + probe_interval_s(now_s - held.since_s)
     raise NotNowError(reason, until_s=until_s, code="approval_pending", cause=Cause.APPROVAL, study=study_id)

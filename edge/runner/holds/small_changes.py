@@ -35,7 +35,7 @@ KEY = "approvals.hold_small_changes"
 UNSTABLE = "the site's data changed while the request was reading it"
 MAX_RUNS = 64
 
-_EVALUATIONS = ("evaluation", "vote", *operations._INTERVAL_QUERIES)
+_EVALUATIONS = ("evaluation", "vote", *operations.INTERVAL_QUERIES)
 _querying_runs: dict[str, None] = {}
 """The recent runs that have had a data check, and no training since. The stage ``advertise`` does not name its query,
 but an evaluation has no data check. After a restart, the stage ``mask`` is still checked."""

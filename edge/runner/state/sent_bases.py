@@ -42,7 +42,7 @@ class SentBases:
         self._notifications = notifications
         self._link = link_beside(received)
         self._download = received.with_suffix(".tar")
-        self._cache = Cache(home._bases)
+        self._cache = Cache(home.bases)
         self._sweep_at = 0.0
 
     def provide(

@@ -195,11 +195,11 @@ class ReplyWindow(Window):
             return
         is_short_stage = self._is_stage and not self._rules.follows_work  # it cannot wait for an earlier training
         if self._is_in_vain or (is_short_stage and self._shortfall > 0):
-            self._transport._withdraw(self._waiting)
+            self._transport.withdraw(self._waiting)
         failures = {site: failure for site in sorted(self._waiting) if (failure := self._cut_off(site))}
         self.has_cut_off = bool(failures)
         if failures and not self._exchange.config.count_late:
-            self._transport._withdraw(failures)
+            self._transport.withdraw(failures)
         for site, failure in failures.items():
             yield Reply(site=site, request=request, failure=failure), self.passed_s
 
@@ -220,7 +220,7 @@ class ReplyWindow(Window):
             return Failure(code=OVERDUE, reason=f"was still {progress.state} after {limit}")
         return None
 
-    def _observe(self, waiting: Collection[str]) -> None:
+    def observe(self, waiting: Collection[str]) -> None:
         self._waiting = waiting
         self._due_s = self._rules.common_s
         if self._transport is None or not waiting:
@@ -235,7 +235,7 @@ class ReplyWindow(Window):
 
     def _read_states(self, transport: ReportsActivity, elapsed_s: float) -> None:
         self._observed_s = elapsed_s
-        for site, state in transport._states(self._waiting).items():
+        for site, state in transport.states(self._waiting).items():
             if state is State.SILENT:
                 continue
             progress = self._progress.setdefault(site, Progress())
@@ -252,7 +252,7 @@ class ReplyWindow(Window):
         if behind and self._is_automatic:
             num_promising = sum(map(self._is_reporting, self._waiting)) - sum(map(self._is_reporting, behind))
             is_in_the_way = self._shortfall > num_promising and not self._exchange.config.count_late
-            transport._withdraw(behind, superseded_for_s=0.0 if is_in_the_way else self._rules.limit_s)
+            transport.withdraw(behind, superseded_for_s=0.0 if is_in_the_way else self._rules.limit_s)
 
     def _is_reporting(self, site: str) -> bool:
         return site in self._progress and self._elapsed_s - self._progress[site].reported_s < GRACE_S
@@ -268,17 +268,17 @@ class ReplyWindow(Window):
             return History()
         if site not in self._histories:
             history = self._history_of(self._exchange.journal.state, site)
-            if self._exchange._late_failures.get(site):
+            if self._exchange.late_failures.get(site):
                 history = dataclasses.replace(history, was_late=False)
             self._histories[site] = history
         return self._histories[site]
 
-    def _on_reply(self, reply: Reply) -> None:
+    def on_reply(self, reply: Reply) -> None:
         elapsed_s = self._elapsed_s
         own_s = elapsed_s - self.queued_s(reply.site)
         self._longest_s = max(self._longest_s, own_s)
         if reply.failure:
-            if reply.site in self._exchange._outages.interrupted:
+            if reply.site in self._exchange.outages.interrupted:
                 self._num_interrupted += 1
             return
         is_slow = self._shortfall > 0 and own_s > self._rules.common_s

@@ -7,7 +7,7 @@ the decisions of all such sites, so that its result does not depend on which own
 them only if it has too few sites.
 
 A run that has started waits for days if it needs sites that are offline or lack room in their clusters; see
-``_outages``.
+``outages``.
 
 Under the scheduler, each of these waits suspends the run instead; see ``suspension``.
 
@@ -105,7 +105,7 @@ class Waiter(abc.ABC):
     def __init__(self, journal: Journal, sites: Sites, config: RoundConfig, *, minimum: int) -> None:
         self.journal, self.sites, self.config, self.minimum = journal, sites, config, minimum
         self._only = frozenset(config.sites)
-        self._strategy_name = ""
+        self.strategy_name = ""
         self._strategy_minimum = minimum  # secure aggregation may raise ``minimum``
         self._timeouts = Timeouts.of(config)
         self._checked_s = -math.inf
@@ -118,8 +118,8 @@ class Waiter(abc.ABC):
         self._not_reconnected = reconnecting.take_absent(journal.directory, log.info)
         """The sites that the scheduler has waited for in vain, so that the run does not wait again."""
         self._keeps_replies = False
-        self._suspender = Suspender(journal)
-        self._outages = Outages(journal, self._suspender, self._timeouts.outage_s, self._revoked)
+        self.suspender = Suspender(journal)
+        self.outages = Outages(journal, self.suspender, self._timeouts.outage_s, self.revoked)
         last = journal.state.last_suspension
         self._offline_until_s = last.resume_by_s if last and last.cause == Obstacle.SITES else 0.0
 
@@ -134,7 +134,7 @@ class Waiter(abc.ABC):
     def online(self) -> Sequence[str]:
         """Return the online sites, sorted, within ``round.sites`` if that is set, and without those lacking room."""
         online = self.sites.online()
-        if lacking_room := self._outages.lacking_room:
+        if lacking_room := self.outages.lacking_room:
             online = [site for site in online if site not in lacking_room]
         return [site for site in online if site in self._only] if self._only else online
 
@@ -144,10 +144,10 @@ class Waiter(abc.ABC):
             return {}
         closed = self.closed().keys()
         absent = set(sites).difference(self.online()) | (closed & sites)
-        reasons = {site: reason.text for site, reason in self._outages.lacking_room.items()}
+        reasons = {site: reason.text for site, reason in self.outages.lacking_room.items()}
         reasons |= {site: self.journal.state.waits[site].reason for site in closed}
         if absent:
-            reasons |= dict.fromkeys(self._revoked(), revocation.REASON)
+            reasons |= dict.fromkeys(self.revoked(), revocation.REASON)
         return {site: reasons.get(site, pod_room.OFFLINE.text) for site in sorted(absent)}
 
     def cause_of_lack(self, sites: Collection[str]) -> Cause | None:
@@ -170,25 +170,25 @@ class Waiter(abc.ABC):
         finally:
             self._keeps_replies = False
 
-    def _revoked(self) -> Collection[str]:
+    def revoked(self) -> Collection[str]:
         return self.sites.revoked() if isinstance(self.sites, ReportsRevocations) else ()
 
     def _record_revocations(self, online: Collection[str]) -> None:
         state = self.journal.state
-        for event in state.training.new_revocations(state.committed_rounds + 1, online, self._revoked):
+        for event in state.training.new_revocations(state.committed_rounds + 1, online, self.revoked):
             self.journal.append(event)
 
     def _online_without_room(self) -> set[str]:
-        lacking_room = self._outages.lacking_room
+        lacking_room = self.outages.lacking_room
         return lacking_room.keys() & self.sites.online() if lacking_room else set()
 
-    def _explain_minimum(self, available: int) -> str:
+    def explain_minimum(self, available: int) -> str:
         """Return a clause for an error that names the strategy or the masking, if it has too few sites."""
         if self.minimum > max(self._strategy_minimum, available):
             return f"; secure aggregation needs {counted(self.minimum, 'site')}"
-        if not self._strategy_name or self._strategy_minimum <= max(1, available):
+        if not self.strategy_name or self._strategy_minimum <= max(1, available):
             return ""
-        return f"; strategy {self._strategy_name} with these options needs {self._strategy_minimum} valid updates"
+        return f"; strategy {self.strategy_name} with these options needs {self._strategy_minimum} valid updates"
 
     def await_sites(
         self,
@@ -235,7 +235,7 @@ class Waiter(abc.ABC):
             requirement = dataclasses.replace(requirement, rejoin_left_s=rejoin_left_s)
             absent = self._absent(survey, requirement.needed, without, among)
             if absent:
-                requirement = dataclasses.replace(requirement, offline_left_s=self._outages.left_s())
+                requirement = dataclasses.replace(requirement, offline_left_s=self.outages.left_s())
             decision = decide(survey.availability, requirement, now_s)
 
             needs_approval = isinstance(decision, Wait) and decision.obstacle is Obstacle.APPROVAL
@@ -244,7 +244,7 @@ class Waiter(abc.ABC):
             if isinstance(decision, Proceed):
                 return survey.ready
             if isinstance(decision, Fail) and absent and decision.obstacle is Obstacle.SITES:
-                raise self._outages.error(purpose, len(survey.ready), requirement.needed, absent)
+                raise self.outages.error(purpose, len(survey.ready), requirement.needed, absent)
             if isinstance(decision, Fail):
                 raise self._too_few(purpose, decision, survey, requirement.needed, offline_timeout.passed_s)
 
@@ -274,14 +274,14 @@ class Waiter(abc.ABC):
         shortfall = needed - len(survey.ready) - len(survey.opens_s)
         if shortfall <= 0:
             return {}
-        absent = self._outages.absent(self.sites.online(), among)
+        absent = self.outages.absent(self.sites.online(), among)
         for site in without(sorted(absent)):
             absent.pop(site, None)
         return absent if len(absent) >= shortfall else {}
 
     def _pause_for_outage(self, survey: _Survey, needed: int, absent: Mapping[str, Reason], waited_s: float) -> None:
         """Suspend the run until enough of the absent sites are back, or sleep until they are worth checking again."""
-        left_s = self._outages.left_s()
+        left_s = self.outages.left_s()
         may_reconnect = waited_s < SUSPEND_OFFLINE_AFTER_S and not absent.keys() <= self._online_without_room()
         if left_s and not may_reconnect:
             self.suspend(
@@ -298,16 +298,16 @@ class Waiter(abc.ABC):
         pause_s = min(waited_s / OFFLINE_WAIT_S, left_s)
         self._sleep(max(self.journal.clock.poll_s, pause_s))
 
-    def _is_outage(self, sites: Collection[str], *, needed: int = 1) -> bool:
+    def is_outage(self, sites: Collection[str], *, needed: int = 1) -> bool:
         """Return whether a request has failed because of an outage at ``needed`` of these sites, within its limit."""
-        return self._outages.explains(sites, self.sites.online(), max(1, needed))
+        return self.outages.explains(sites, self.sites.online(), max(1, needed))
 
-    def _await_outage(self, purpose: str, sites: Collection[str], *, needed: int = 1) -> bool:
+    def await_outage(self, purpose: str, sites: Collection[str], *, needed: int = 1) -> bool:
         """Wait until ``needed`` of these sites are back. Return false if fewer had an outage, or after the limit."""
-        if not (sites and self._is_outage(sites, needed=needed)):
+        if not (sites and self.is_outage(sites, needed=needed)):
             return False
-        absent = self._outages.absent(self.sites.online(), sites)
-        awaited = self._outages.interrupted.intersection(sites).union(absent)
+        absent = self.outages.absent(self.sites.online(), sites)
+        awaited = self.outages.interrupted.intersection(sites).union(absent)
         try:
             self.await_sites(purpose, among=awaited, needed=max(1, needed))
         except TooFewSitesError:
@@ -357,7 +357,7 @@ class Waiter(abc.ABC):
     def _returning(self, sites: Collection[str], online: Collection[str]) -> list[str]:
         """Return those of ``sites`` that are offline, unless the scheduler has already waited for them."""
         self._not_reconnected = {site for site in self._not_reconnected if site not in online}
-        not_expected = self._not_reconnected | self._outages.lacking_room.keys()
+        not_expected = self._not_reconnected | self.outages.lacking_room.keys()
         return [site for site in sites if site not in online and site not in not_expected]
 
     def _pause_for_owners(
@@ -365,7 +365,7 @@ class Waiter(abc.ABC):
     ) -> None:
         """Suspend the run, or sleep until an approval or a training window is worth checking again."""
         clock = self.journal.clock
-        sites = survey.candidates() if self._suspender.is_enabled else []  # a simulation may have millions
+        sites = survey.candidates() if self.suspender.is_enabled else []  # a simulation may have millions
         if wait.obstacle is Obstacle.APPROVAL:
             self.suspend(ApprovalWait(sites=sites, needed=needed, left_s=left_s, num_online=survey.num_online))
             self._sleep(min(WINDOW_POLL_S, left_s, self.approvals.next_probe_s()))
@@ -384,7 +384,7 @@ class Waiter(abc.ABC):
         """Return the error of a wait that has timed out."""
         ready = len(survey.ready)
         reasons = "".join(f"; without {site}: {reason}" for site, reason in sorted(survey.excluded.items())[:1])
-        reasons += self._explain_minimum(ready)
+        reasons += self.explain_minimum(ready)
         for site, absence in sorted(self.journal.state.training.absent.items()):
             if absence.code == "refused" and site not in survey.excluded:
                 reasons += f"; {site}: {absence.reason}"
@@ -433,7 +433,7 @@ class Waiter(abc.ABC):
 
     def suspend(self, wait: SuspendableWait) -> None:
         """Call ``Suspender.suspend``, unless the reply to a probe may still end the wait."""
-        if not (self._suspender.is_enabled and self.approvals.is_settled):
+        if not (self.suspender.is_enabled and self.approvals.is_settled):
             return
         if isinstance(wait, WindowWait) and self._keeps_replies:
             return
@@ -445,14 +445,14 @@ class Waiter(abc.ABC):
         if wait.num_online is not None:  # the scheduler counts all connected sites
             wait = dataclasses.replace(wait, num_online=wait.num_online + len(self._online_without_room()))
         start_left_s = self._start_timeout.left_s if self._start_timeout else None
-        self._suspender.suspend(wait, start_left_s=start_left_s)
+        self.suspender.suspend(wait, start_left_s=start_left_s)
 
     def offline_timeout(self) -> Window:
         """Return the maximum wait for offline sites, starting now, less the time for which the run was suspended."""
         if self._timeouts.is_shared:
             return self.training_window_timeout()
         until_s, self._offline_until_s = self._offline_until_s, 0.0
-        return self.window(self._suspender.remaining_s(until_s, self._timeouts.offline_s))
+        return self.window(self.suspender.remaining_s(until_s, self._timeouts.offline_s))
 
     def suspend_for_offline_sites(self, timeout: Window, online: int) -> None:
         """Suspend the run until a further site is online, if sites have had the time to reconnect."""
@@ -636,7 +636,7 @@ class Waiter(abc.ABC):
         return self._timeout(last.timeout_s if last else 0.0)
 
     def _timeout(self, deadline_s: float) -> Window:
-        return self.window(self._suspender.remaining_s(deadline_s, self._timeouts.owner_s))
+        return self.window(self.suspender.remaining_s(deadline_s, self._timeouts.owner_s))
 
     def await_hours(self, purpose: str, sites: Collection[str], patience: Window, *, needed: int = 1) -> bool:
         """Wait until the training windows of ``needed`` of these sites open, or the owner of a pending one decides.
@@ -647,7 +647,7 @@ class Waiter(abc.ABC):
             False if none of them is in such a state, or if none becomes available before ``patience`` ends.
         """
         clock = self.journal.clock
-        if self._await_outage(purpose, self._outages.lacking_room.keys() & sites, needed=needed):
+        if self.await_outage(purpose, self.outages.lacking_room.keys() & sites, needed=needed):
             return True
         if self.approvals.pending(sites):
             return self._await_any_decision(sites, patience)

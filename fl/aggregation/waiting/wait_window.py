@@ -38,8 +38,8 @@ class Window:
             self._closes = self._clock.monotonic() + seconds
             self.shortened = True
 
-    def _observe(self, waiting: Collection[str]) -> None:
+    def observe(self, waiting: Collection[str]) -> None:
         """Called with the sites that have not replied, before the time left is read."""
 
-    def _on_reply(self, reply: Reply) -> None:
+    def on_reply(self, reply: Reply) -> None:
         """Called with each awaited reply."""

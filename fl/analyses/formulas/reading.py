@@ -16,7 +16,7 @@ from fl.analyses.controlled_cells import Cell
 from fl.analyses.formulas.terms import Expansion, cells_of_outcome, columns_of
 from fl.analyses.incomplete import Gap
 from fl.analyses.regression.design import Design
-from fl.analyses.rows import Rows, TableSource, _Nullable, _OnlyTarget, _WithoutTarget
+from fl.analyses.rows import Nullable, OnlyTarget, Rows, TableSource, WithoutTarget
 from fl.arrays import F64
 from fl.data import logarithms, row_rule
 from fl.data.expressions import CONDITION, Compiler, Expression, located
@@ -58,7 +58,7 @@ class WithFormula(Analysis):
                 )
 
     @property
-    def _expansion(self) -> Expansion:
+    def expansion(self) -> Expansion:
         if (text := built_in_option(self, "formula")) is None:
             return Expansion(Design.of(self))
         kinds = {"categories": dict(self.categories), "dates": dict(self.dates), "yes_no": self.yes_no}
@@ -68,7 +68,7 @@ class WithFormula(Analysis):
         self, target: str, *, classes: Sequence[Any] = (), more: Sequence[str] = (), yes_no: Sequence[str] = ()
     ) -> TableSource:
         """See ``Analysis``. In place of a derived column, it reads the columns from which that is computed."""
-        if not (roles := self._expansion.roles):
+        if not (roles := self.expansion.roles):
             return self._plain_table(target, classes, more, yes_no)
         for name in roles.keys() & {*yes_no, *[target] * bool(classes)}:
             if roles[name].op in ("Log", "Exp", "Sqrt") or tuple(classes) not in ((), (0, 1)):
@@ -82,7 +82,7 @@ class WithFormula(Analysis):
         yes_no = [name for name in yes_no if name not in roles]
         more = [name for name in dict.fromkeys(named) if name not in (*self.columns, *yes_no, target)]
         if target in roles:
-            return _WithoutTarget(**self._table_options(more, yes_no), target=named[0])
+            return WithoutTarget(**self._table_options(more, yes_no), target=named[0])
         return self._plain_table(target, classes, more, yes_no)
 
     def _plain_table(
@@ -90,15 +90,15 @@ class WithFormula(Analysis):
     ) -> TableSource:
         if self.columns or more or yes_no:
             return super().table(target, classes=classes, more=more, yes_no=yes_no)
-        return _OnlyTarget(**self._table_options((), ()), target=target, classes=tuple(classes))
+        return OnlyTarget(**self._table_options((), ()), target=target, classes=tuple(classes))
 
     def _yes_no_outcome(self) -> str | None:
         """Return the column of ``Rows`` that must be 0 or 1, if there is one."""
         return self._event_column()
 
-    def _read_for(self, *names: str | None) -> set[str]:
+    def read_for(self, *names: str | None) -> set[str]:
         """Return the table's columns behind these plain or derived columns."""
-        derived = self._expansion.roles
+        derived = self.expansion.roles
         columns: set[str] = set()
         for name in filter(None, names):
             columns.update(columns_of(derived[name]) if name in derived else [name])
@@ -107,42 +107,42 @@ class WithFormula(Analysis):
     def _derived_cells(self) -> list[Cell]:
         cells = super()._derived_cells()
         name = self._yes_no_outcome() or ""
-        if event := self._expansion.roles.get(name):
+        if event := self.expansion.roles.get(name):
             cells += cells_of_outcome(name, event)
         return cells
 
-    def _describe_event(self, name: str, classes: Sequence[Any] = (0, 1)) -> str:
-        if (derived := self._expansion.roles.get(name)) is None:
+    def describe_event(self, name: str, classes: Sequence[Any] = (0, 1)) -> str:
+        if (derived := self.expansion.roles.get(name)) is None:
             return yes_no.describe(name, self.value_map, self.missing_values, classes)
         return f"The event is {name}." if derived.kind == CONDITION else f"A row has the event if {name} is 1."
 
-    def _nullable(self) -> _Nullable:
+    def _nullable(self) -> Nullable:
         if (text := built_in_option(self, "formula")) is None:
             return {}
-        terms = [*self._expansion.roles.values(), *(it.operand for it in self._expansion.variables)]
+        terms = [*self.expansion.roles.values(), *(it.operand for it in self.expansion.variables)]
         required = [getattr(self, key, None) for key in ("offset", "exposure", "weights", "trials", "entry", "by")]
         required += getattr(self, "strata", None) or ()
         columns = [name for name in row_rule.nullable_columns(text) if name not in required]
         return {name: [term for term in terms if name in columns_of(term)] for name in columns}
 
     def _gaps(self) -> Sequence[Gap]:
-        return [gap for column in self._nullable() if (gap := self._expansion.gap(column))]
+        return [gap for column in self._nullable() if (gap := self.expansion.gap(column))]
 
-    def _warn_of_logarithms(self) -> None:
+    def warn_of_logarithms(self) -> None:
         if text := built_in_option(self, "formula"):
             logarithms.warn([parse(text, KEY)])
 
     def _derive(self, rows: Rows) -> Rows:
-        self._warn_of_logarithms()
-        roles = self._expansion.roles
-        if twice := rows.values.keys() & {*roles, *self._expansion.columns}:
+        self.warn_of_logarithms()
+        roles = self.expansion.roles
+        if twice := rows.values.keys() & {*roles, *self.expansion.columns}:
             raise TaskError(f"{min(twice)} is both a column and a term of {KEY}; rename the column", public=True)
-        for name, expression in [*roles.items(), *((it.name, it.operand) for it in self._expansion.variables)]:
+        for name, expression in [*roles.items(), *((it.name, it.operand) for it in self.expansion.variables)]:
             if not np.isfinite(expression.evaluate(rows.values)).all():
                 problem = f"{name} in {KEY} is infinite or undefined for some rows"
                 hint = "change the term, as in log(x + 1) or cut(x, c(-Inf, 5, Inf)), or exclude them with task.filter"
                 raise TaskError(problem, hint=hint, public=f"{problem}; {hint}")
-        rows = self._extend(rows, roles)
+        rows = self.extend(rows, roles)
         event = self._yes_no_outcome() or ""
         # R's Surv also accepts 1 and 2, but a site that has only 1 could not determine which coding applies.
         if event in roles and not np.isin(rows[event], (0, 1)).all():
@@ -151,8 +151,8 @@ class WithFormula(Analysis):
             raise TaskError(problem, hint=hint, public=f"{problem}; {hint}")
         return rows
 
-    def _extend(self, rows: Rows, columns: Mapping[str, Expression], constants: Sequence[float] | F64 = ()) -> Rows:
-        known = {**rows.values, **dict(zip(self._expansion.constants, map(np.asarray, constants), strict=False))}
+    def extend(self, rows: Rows, columns: Mapping[str, Expression], constants: Sequence[float] | F64 = ()) -> Rows:
+        known = {**rows.values, **dict(zip(self.expansion.constants, map(np.asarray, constants), strict=False))}
         derived = {name: np.full(len(rows), it.evaluate(known)) for name, it in columns.items()}
         return dataclasses.replace(rows, values={**rows.values, **derived}, _derived=(*rows._derived, *derived))
 

@@ -42,7 +42,7 @@ class FormulaAnalysis(WithFormula):
     def _fit_fields(self, step: Step) -> Mapping[str, Field]:
         raise NotImplementedError("the analysis must implement fields")
 
-    def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
+    def fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         raise NotImplementedError("the analysis must implement answer")
 
     def _fit(self, options: FitOptions) -> Fit[Estimates]:
@@ -51,23 +51,23 @@ class FormulaAnalysis(WithFormula):
     @property
     def design(self) -> Design:
         """The terms of ``columns`` or ``formula``."""
-        return self._expansion.design
+        return self.expansion.design
 
-    def _linear_model(self, model: Arrays) -> tuple[LinearModel, F64]:
+    def linear_model(self, model: Arrays) -> tuple[LinearModel, F64]:
         tensors = dict(model)
         tensors.pop(row_rule.TENSOR, None)
         constants = tensors.pop(CONSTANTS, np.zeros((0, 4), np.float32))
-        if constants.shape != (len(self._expansion.constants), 4):
+        if constants.shape != (len(self.expansion.constants), 4):
             raise TaskError(f"the model's tensors do not match {KEY}", public=True)
         return LinearModel.from_arrays(tensors), unpack_float64(constants)
 
     def _margins(self, model: Arrays, rows: Rows) -> F64:
-        linear, constants = self._linear_model(model)
-        return linear.margin(self._extend(rows, self._expansion.columns, constants).matrix(self.design.columns))
+        linear, constants = self.linear_model(model)
+        return linear.margin(self.extend(rows, self.expansion.columns, constants).matrix(self.design.columns))
 
     def _summands(self, step: str) -> dict[str, Expression]:
         """Return the columns whose moments a step before the fit adds up; none for any other step."""
-        pooled = [it for it in self._expansion.variables if it.constants]
+        pooled = [it for it in self.expansion.variables if it.constants]
         found = {SCALES: [it.operand for it in pooled], POWERS: [power for it in pooled for power in it.powers()]}
         return {str(index): it for index, it in enumerate(found.get(step, ()))}
 
@@ -78,15 +78,15 @@ class FormulaAnalysis(WithFormula):
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``."""
-        count, summands = len(self._expansion.constants), self._summands(step.name)
-        rows = self._extend(
-            rows, summands or self._expansion.columns, read_vector(step, CONSTANTS, count) if count else ()
+        count, summands = len(self.expansion.constants), self._summands(step.name)
+        rows = self.extend(
+            rows, summands or self.expansion.columns, read_vector(step, CONSTANTS, count) if count else ()
         )
-        return {"moments": rows.matrix(list(summands))} if summands else self._fit_answer(step, rows)
+        return {"moments": rows.matrix(list(summands))} if summands else self.fit_answer(step, rows)
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        if not self._expansion.constants:
+        if not self.expansion.constants:
             return (yield from self._fit(options))
         constants, notes = yield from self._find_constants()
         fit = self._fit(options)
@@ -100,8 +100,8 @@ class FormulaAnalysis(WithFormula):
         return dataclasses.replace(found, model=model, notes=[*found.notes, *notes])
 
     def _find_constants(self) -> Fit[tuple[list[float], list[str]]]:
-        values, notes = dict.fromkeys(self._expansion.constants, 0.0), []
-        pooled = [it for it in self._expansion.variables if it.constants]
+        values, notes = dict.fromkeys(self.expansion.constants, 0.0), []
+        pooled = [it for it in self.expansion.variables if it.constants]
         total = yield Step(SCALES, {CONSTANTS: list(values.values())})
         for it, (_, mean, deviation) in zip(pooled, total["moments"].T.tolist(), strict=True):
             if is_constant(mean, deviation):

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses.controlled_cells import Cell, _binary
+from fl.analyses.controlled_cells import Cell, binary
 from fl.analyses.formulas.variables import Variable
 from fl.analyses.incomplete import Gap
 from fl.analyses.regression.design import MAX_TERMS, Design, Term
@@ -59,8 +59,8 @@ class Expansion:
         products += [[Variable(name, expression, {})] for name, expression in roles.items() if name != event]
         if len(cells := tuple(itertools.islice(_cells(products), MAX_CELLS + 1))) > MAX_CELLS:
             raise ConfigError(f"the terms form more than {MAX_CELLS:,} groups of rows", hint="use fewer conditions")
-        design = Design((*formula.options()["columns"], *columns), tuple(terms), _cells=cells)
-        return cls(design._checked(), list(variables.values()), roles, columns, products)
+        design = Design((*formula.options()["columns"], *columns), tuple(terms), cells=cells)
+        return cls(design.checked(), list(variables.values()), roles, columns, products)
 
     def gap(self, column: str) -> Gap | None:
         """Return what to count for a column that may be missing; nothing if the cells of its one term suffice."""
@@ -168,7 +168,7 @@ def _select(parts: Sequence[Expression], levels: Sequence[int], rows: Rows) -> n
         values_N = np.broadcast_to(part.evaluate(rows.values), len(rows))
         # A term can be defined without this part. Such rows join the lowest level, so that each row is in a cell.
         values_N = np.nan_to_num(values_N, nan=0 if part.kind != NUMBER else _lowest(values_N))
-        is_selected_N &= values_N == level if part.kind in (CATEGORY, CONDITION) else _binary(level, values_N)
+        is_selected_N &= values_N == level if part.kind in (CATEGORY, CONDITION) else binary(level, values_N)
     return is_selected_N
 
 

@@ -92,9 +92,9 @@ class HistogramRequest:
 
     def fields(self, *, is_binary: bool) -> dict[str, Field]:
         """Return the fields: the open nodes' histograms, then the totals of all nodes of the oldest growing tree."""
-        return sum_fields(self._size(), self.rows, is_binary=is_binary)
+        return sum_fields(self.size(), self.rows, is_binary=is_binary)
 
-    def _size(self) -> int:
+    def size(self) -> int:
         return int(self.is_open.sum() * self.cells + self.is_open.shape[1])
 
     def answer(self, values_NC: F64, target_N: F64, *, is_binary: bool) -> dict[str, npt.ArrayLike]:
@@ -105,9 +105,9 @@ class HistogramRequest:
             loss_N, weights = _log_loss(forest.base + score_N, target_N)
         else:
             loss_N, weights = _squared_error(score_N, (target_N - forest.base) / forest.scale)
-        return self._histograms(values_NC, leaf_TN, weights) | {"loss": np.rint(loss_N / UNIT).sum()}
+        return self.histograms(values_NC, leaf_TN, weights) | {"loss": np.rint(loss_N / UNIT).sum()}
 
-    def _histograms(
+    def histograms(
         self, values_NC: F64, leaf_TN: I64, weights: Mapping[str, npt.NDArray[Any]]
     ) -> dict[str, npt.ArrayLike]:
         """Return the sum of each weight in each cell, and the ``counts`` of rows."""

@@ -142,7 +142,7 @@ class BoostedTrees(Analysis):
     def _share_field(self, step: Step) -> Field | None:
         if step.name == histograms.STEP:
             request = self._request(step)
-            return Integers(request._size(), request.rows.bit_length() + people_counts.SHARE_BITS)
+            return Integers(request.size(), request.rows.bit_length() + people_counts.SHARE_BITS)
         return Integers(sum(map(len, self._grids(step))), 50) if step.name == FINE else None
 
     def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
@@ -152,7 +152,7 @@ class BoostedTrees(Analysis):
             return np.concatenate([binning.count_fine(rows[name], grid, weights_N=shares_N) for name, grid in grids])
         request, values_NC = self._request(step), rows.matrix(self.columns)
         leaf_TN = request.forest.apply(values_NC, last=len(request.levels))[1]
-        return request._histograms(values_NC, leaf_TN, {SHARES: shares_N})[SHARES]
+        return request.histograms(values_NC, leaf_TN, {SHARES: shares_N})[SHARES]
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         min_leaf = max(self.min_leaf, options.min_cell)

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from fl.analyses.codec import Field, Integers, Reals, pack_float64, unpack_float64
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import newton
-from fl.analyses.regression.design import Basis, _estimate_row, invalid_argument, read_vector
+from fl.analyses.regression.design import Basis, estimate_row, invalid_argument, read_vector
 from fl.analyses.regression.inference import Regression, statistic_row
 from fl.analyses.rows import Rows
 from fl.analyses.steps import Fit, FitOptions, Step, Total
@@ -46,7 +46,7 @@ def answer(task: Regression, step: Step, rows: Rows) -> dict[str, npt.ArrayLike]
     own_K = _own(task, basis)
 
     def evaluate(point_P: F64) -> newton.Evaluation:
-        values = task._fit_answer(Step("likelihood", {**step.arguments, "coefficients": point_P.tolist()}), rows)
+        values = task.fit_answer(Step("likelihood", {**step.arguments, "coefficients": point_P.tolist()}), rows)
         arrays = {name: np.asarray(value) for name, value in values.items()}
         found = newton.read(Total(values=arrays, rows=len(rows), dropped=0, sites=1))
         assert found
@@ -120,7 +120,7 @@ def extend(
     estimates_S2K[:, 1] *= math.sqrt(dispersion / unit)
     estimates_S2K[total["states"] != _ESTIMATED] = np.nan
     table: list[dict[str, Any]] = [
-        {"site": site, **_estimate_row(basis.names[index], estimate, error, options.confidence, df, bool(found.ratio))}
+        {"site": site, **estimate_row(basis.names[index], estimate, error, options.confidence, df, bool(found.ratio))}
         | {"note": "" if state == _ESTIMATED else "too few data"}
         for site, state, own_2K in zip(options._sites, total["states"], estimates_S2K, strict=True)
         for index, estimate, error in zip(own_K, *own_2K, strict=True)
@@ -156,7 +156,7 @@ def _profile(
     """
     first = at = evaluate(point_P)
     negligible = max(1e-9, 1e-11 * np.diag(at.hessian_PP).max(initial=0))
-    own_A = own_K[newton._independent(at.hessian_PP[np.ix_(own_K, own_K)], negligible)]
+    own_A = own_K[newton.independent(at.hessian_PP[np.ix_(own_K, own_K)], negligible)]
     step_P, share = np.zeros(len(point_P)), 1.0
     for _ in range(_MAX_EVALUATIONS):
         step_P[own_A] = -_inverse(at, own_A) @ at.gradient_P[own_A]
@@ -180,5 +180,5 @@ def _is_large(task: Regression, rows: Rows, terms_NK: F64, min_cell: float) -> b
     _, levels_N, counts = np.unique(terms_NK, axis=0, return_inverse=True, return_counts=True)
     levels_N, is_factor = levels_N.ravel(), len(counts) <= terms_NK.shape[1] + 1
     cells = [levels_N == level for level in range(len(counts))] if is_factor else [levels_N != counts.argmax()]
-    outcomes = task._informative_outcomes(rows)
+    outcomes = task.informative_outcomes(rows)
     return all(len(np.unique(rows._person_keys()[cell & (it > 0)])) >= min_cell for cell in cells for it in outcomes)

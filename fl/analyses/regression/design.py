@@ -60,7 +60,7 @@ class Design:
 
     columns: tuple[str, ...]
     terms: tuple[Term, ...]
-    _cells: tuple[Cell, ...] = dataclasses.field(default=(), kw_only=True)
+    cells: tuple[Cell, ...] = dataclasses.field(default=(), kw_only=True)
 
     @classmethod
     def of(cls, task: TableOptions) -> Design:
@@ -74,9 +74,9 @@ class Design:
             levels = enumerate(task.categories.get(column, ()))
             terms += [Term(f"{column}[{tables.as_text(value)}]", column, level) for level, value in levels]
             terms += [] if column in task.categories else [Term(column, column)]
-        return cls(tuple(task.columns), tuple(terms))._checked()
+        return cls(tuple(task.columns), tuple(terms)).checked()
 
-    def _checked(self) -> Design:
+    def checked(self) -> Design:
         if self.size > MAX_TERMS:
             raise ConfigError(
                 f"the model has {self.size:,} terms, and the limit is {MAX_TERMS}",
@@ -96,12 +96,12 @@ class Design:
     def fields(self) -> dict[str, Field]:
         """Return the design's fields of the first sum: the moments of each number, and the count of each level."""
         numeric = sum(term.level == NUMERIC for term in self.terms)
-        return {"moments": Moments(numeric), "levels": Integers(len(self.terms) - numeric + len(self._cells))}
+        return {"moments": Moments(numeric), "levels": Integers(len(self.terms) - numeric + len(self.cells))}
 
     def answer(self, rows: Rows) -> dict[str, npt.ArrayLike]:
         """At a site: return the values of ``fields``."""
         levels = [np.count_nonzero(rows[term.column] == term.level) for term in self.terms if term.level != NUMERIC]
-        levels += [np.count_nonzero(cell.select(rows)) for cell in self._cells]
+        levels += [np.count_nonzero(cell.select(rows)) for cell in self.cells]
         return {"moments": rows.matrix([term.column for term in self.terms if term.level == NUMERIC]), "levels": levels}
 
     def standardise(self, total: Total, min_cell: int) -> Basis:
@@ -113,7 +113,7 @@ class Design:
         moments, counts, rows = iter(total["moments"].T.tolist()), iter(total["levels"].tolist()), total.rows
         kept: dict[int, tuple[float, float]] = {}
         references: dict[str, Term] = {}
-        for cell, count in zip(self._cells[::-1], total["levels"][::-1], strict=False):
+        for cell, count in zip(self.cells[::-1], total["levels"][::-1], strict=False):
             check_cell(count, min_cell, cell.what, cell.fix)
         for index, term in enumerate(self.terms):
             if term.level == NUMERIC:
@@ -247,13 +247,13 @@ class Basis:
         for name in intercept + [term.name for term in self.design.terms]:
             estimate, error = (estimates_P[places[name]], errors_P[places[name]]) if name in places else (np.nan,) * 2
             note = "" if name in places else "reference" if name in references else "aliased"
-            table.append(_estimate_row(name, estimate, error, confidence, df, has_ratio) | {"note": note})
+            table.append(estimate_row(name, estimate, error, confidence, df, has_ratio) | {"note": note})
         return table
 
     def notes(self, solution: Solution) -> list[str]:
         """Return notes on dropped terms, replaced reference levels and numerical accuracy."""
         intercepts = len(solution.is_aliased_P) - len(self)
-        is_near_T = solution._nearly_aliased()[intercepts:]
+        is_near_T = solution.nearly_aliased()[intercepts:]
         is_aliased_T = solution.is_aliased_P[intercepts:] & ~is_near_T
         within = "" if intercepts else ", or constant, within sites"
         present = {*self.terms, *self.references}
@@ -289,7 +289,7 @@ class Basis:
 _t_quantile = functools.lru_cache(distributions.t_isf)
 
 
-def _estimate_row(
+def estimate_row(
     name: str, estimate: float, error: float, confidence: float, df: float, has_ratio: bool
 ) -> dict[str, Any]:
     """Return an estimate with its Wald test and interval."""

@@ -31,13 +31,13 @@ def minimise(
     first = yield from evaluate(start_P)
     if first is None:
         raise OverflowError
-    active_A = newton._independent(first.hessian_PP, newton._negligible(first.hessian_PP))
+    active_A = newton.independent(first.hessian_PP, newton.negligible_curvature(first.hessian_PP))
     block, covariance_PP = np.ix_(active_A, active_A), np.zeros_like(first.hessian_PP)
     point_P, step_P, limit = start_P, np.zeros(len(start_P)), math.inf
     slope_A, curvature_AA = np.zeros(len(active_A)), np.zeros((len(active_A), len(active_A)))
     for evaluations in range(1, _MAX_EVALUATIONS + 1):
         trial = first if evaluations == 1 else (yield from evaluate(point_P + step_P))
-        inverse_AA, condition = (None, math.inf) if trial is None else newton._invert(trial.hessian_PP[block])
+        inverse_AA, condition = (None, math.inf) if trial is None else newton.invert(trial.hessian_PP[block])
         if trial is None or inverse_AA is None or (value := trial.loss + np.linalg.slogdet(inverse_AA)[1] / 2) > limit:
             if evaluations == 1:
                 break
@@ -60,7 +60,7 @@ def minimise(
         miss_A = slope_A - previous_A - curvature_AA @ step_P[active_A]
         if abs(along := miss_A @ step_P[active_A]) > 1e-6 * np.linalg.norm(miss_A) * np.linalg.norm(step_P):
             curvature_AA += np.outer(miss_A, miss_A) / along
-        if (corrected_AA := newton._invert(trial.hessian_PP[block] + curvature_AA)[0]) is None:
+        if (corrected_AA := newton.invert(trial.hessian_PP[block] + curvature_AA)[0]) is None:
             corrected_AA, curvature_AA = inverse_AA, np.zeros_like(curvature_AA)
         step_P[active_A] = -corrected_AA @ gradient_A
         limit = value + 1e-12 * abs(value) + (1e-3 if decrement < 1e-6 else 0)  # rounding errors can hide a small gain

@@ -21,7 +21,7 @@ class Fitted(NamedTuple):
     residuals_N: F64
     weights_N: F64
 
-    def _times(self, factors_N: F64 | float) -> Fitted:
+    def times(self, factors_N: F64 | float) -> Fitted:
         return Fitted(*(values_N * factors_N for values_N in self))
 
 
@@ -82,7 +82,7 @@ class Binomial(Family):
         low, high = log_odds - margins_N.max(), log_odds - margins_N.min()
         value = log_odds - margins_N.mean()
         for iteration in range(200):
-            _, residuals_N, weights_N = self.fitted(margins_N + value, targets_N)._times(priors_N)
+            _, residuals_N, weights_N = self.fitted(margins_N + value, targets_N).times(priors_N)
             score, information = residuals_N.sum(), weights_N.sum()
             step = score / information if information else math.inf
             if score == 0 or abs(step) < 1e-9 or high - low <= 1e-15 * abs(value):

@@ -175,7 +175,7 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
         summary=summary,
         ratio=family.ratio,
         notes=notes,
-        model=basis.model(coefficients_P).to_arrays() if task._has_model else None,
+        model=basis.model(coefficients_P).to_arrays() if task.has_model else None,
     )
     found = inference.with_tests(found, task, basis, covariance_PP, options.confidence, df)
     found = inference.with_levels(found, task, first, options.min_cell)
@@ -196,7 +196,7 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
             hint="add rows",
         )
     weight, weighted_mean, trials, mean_events, with_non_events = 1.0, mean, rows, mean, rows - nonzero
-    if task._is_weighted:
+    if task.is_weighted:
         weight, prior, target, offset, mean_trials, mean_events, share = total["weighted"][1].tolist()
         weighted_mean, offset = target / prior, offset / prior
         trials, with_non_events = round(mean_trials * rows), round(share * rows)
@@ -213,15 +213,15 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
     if task.family == "binomial":
         what = f"a non-event in {task.target}" if task.trials else f"{task.target} = {tables.as_text(task.classes[0])}"
         check_cell(with_non_events, min_cell, what, "add rows")
-    if mean == 0 if task._distribution == "poisson" else is_constant(mean, deviation):
+    if mean == 0 if task.distribution == "poisson" else is_constant(mean, deviation):
         raise RunError(
             f"the target {task.target} is the same in all rows, so there is nothing to estimate",
             hint="check task.target; fl data describe RUN.toml shows its values",
         )
     if task.family == "binomial":
-        odds = weighted_mean / (1 - weighted_mean) if task._is_weighted else nonzero / (rows - nonzero)
+        odds = weighted_mean / (1 - weighted_mean) if task.is_weighted else nonzero / (rows - nonzero)
         events, intercept = round(mean_events * rows), math.log(odds) - offset
-    elif task._distribution == "poisson":
+    elif task.distribution == "poisson":
         events, intercept = round(mean * rows), math.log(weighted_mean) - math.log(offset)
     else:
         events, intercept = 0, (weighted_mean - mean) / deviation
@@ -328,7 +328,7 @@ def _summarise(problem: _Problem, solution: newton.Solution) -> dict[str, Any]:
         df = problem.residual_df(solution)
         summary |= {"df_residual": df, "df_null": rows - (problem.intercepts or 1)}
         log_likelihood = problem.saturated - loss
-        if problem.task._distribution == "poisson" or problem.task.trials:
+        if problem.task.distribution == "poisson" or problem.task.trials:
             summary["dispersion"] = _pearson(solution.last.total) / df
         elif problem.is_gaussian:
             summary["dispersion"] = 2 * loss / df * squared_scale
@@ -349,7 +349,7 @@ def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df
     found = {"adjusted_r_squared": 1 - unexplained * df_null / df}
     if slopes and not (problem.is_robust or problem.is_perfect(solution)):
         statistic = max(0.0, 1 / unexplained - 1) * df / slopes
-        found |= {"f_statistic": statistic, "df": slopes, "p_value": distributions._f_sf(statistic, slopes, df)}
+        found |= {"f_statistic": statistic, "df": slopes, "p_value": distributions.f_sf(statistic, slopes, df)}
     return found
 
 
@@ -360,7 +360,7 @@ def _describe_overall(task: GLMOptions, intercept: dict[str, Any], confidence: f
     if task.family == "binomial":
         measure = "risk"
         values = (1 + np.tanh(values / 2)) / 2  # the inverse logit, without overflow
-    elif task._distribution == "poisson":
+    elif task.distribution == "poisson":
         measure = "rate" if task.offset or task.exposure else "mean count"
         with np.errstate(over="ignore"):
             values = np.exp(values)
@@ -379,7 +379,7 @@ def _describe_model(problem: _Problem) -> Iterator[str]:
     if task.trials:
         yield f"{task.target} counts the events among the trials in {task.trials}."
     elif task.family == "binomial":
-        yield task._describe_event(task.target, task.classes)
+        yield task.describe_event(task.target, task.classes)
     if task.exposure:
         yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
     if task.offset:

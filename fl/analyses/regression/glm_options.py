@@ -107,19 +107,19 @@ class GLMOptions(Regression):
         return self.target if self.classes else None
 
     @property
-    def _has_model(self) -> bool:
+    def has_model(self) -> bool:
         """Whether the fit predicts from a row's columns."""
-        derived_offset = self._expansion.roles.get(self.offset or "")
+        derived_offset = self.expansion.roles.get(self.offset or "")
         offset = columns_of(derived_offset) if derived_offset else self.offset
         return bool(self.columns or self.exposure or offset) and not (self.site_effects or self.trials)
 
     @property
-    def _distribution(self) -> str:
+    def distribution(self) -> str:
         """The family whose likelihood gives the estimates."""
         return self.family.removeprefix("quasi")
 
     @property
-    def _is_weighted(self) -> bool:
+    def is_weighted(self) -> bool:
         return bool(self.weights or self.trials)
 
     def _check_firth(self) -> None:
@@ -131,7 +131,7 @@ class GLMOptions(Regression):
     def _check_offset(self) -> None:
         if self.exposure is not None and self.offset is not None:
             raise ConfigError("task.offset and task.exposure are both set", hint="combine them in one column")
-        if self.exposure is not None and self._distribution != "poisson":
+        if self.exposure is not None and self.distribution != "poisson":
             raise ConfigError(
                 f"task.exposure is set, but the family is {self.family}", hint='set family = "poisson", or use offset'
             )

@@ -18,7 +18,7 @@ from fl.analyses import dependence
 from fl.analyses.codec import Field, Integers
 from fl.analyses.estimates import Estimates
 from fl.analyses.formulas.task import FormulaAnalysis
-from fl.analyses.regression.design import INTERCEPT, Basis, Design, Term, _estimate_row
+from fl.analyses.regression.design import INTERCEPT, Basis, Design, Term, estimate_row
 from fl.analyses.regression.linear import NUMERIC
 from fl.analyses.rows import Rows
 from fl.analyses.steps import FitOptions, Step, Total
@@ -49,7 +49,7 @@ class Regression(FormulaAnalysis):
     def _outcomes(self, rows: Rows) -> list[F64]:
         """Return each row's events, and then any non-events; nothing for a linear model."""
 
-    def _informative_outcomes(self, rows: Rows) -> list[F64]:
+    def informative_outcomes(self, rows: Rows) -> list[F64]:
         """Return the outcomes on which a site's own estimate rests."""
         return self._outcomes(rows) or [np.ones(len(rows))]
 
@@ -157,7 +157,7 @@ def statistic_row(term: str, test: str, chi_squared: float, df: int, df_denomina
         return row
     if math.isinf(df_denominator):
         return row | {"statistic": chi_squared, "p_value": distributions.chi_squared_sf(chi_squared, df)}
-    p_value = distributions._f_sf(chi_squared / df, df, df_denominator)
+    p_value = distributions.f_sf(chi_squared / df, df, df_denominator)
     return row | {"test": "F", "statistic": chi_squared / df, "df_denominator": df_denominator, "p_value": p_value}
 
 
@@ -201,4 +201,4 @@ class _Wald:
             is_estimable = used <= set(self.names) and variance > 1e-12 * errors_E @ errors_E
         estimate, error = (np.float64(total), np.sqrt(variance)) if is_estimable else (np.nan, np.nan)
         note = "" if is_estimable else "not estimable"
-        return _estimate_row(name, float(estimate), float(error), confidence, df, has_ratio) | {"note": note}
+        return estimate_row(name, float(estimate), float(error), confidence, df, has_ratio) | {"note": note}

@@ -87,7 +87,7 @@ class Solution:
         """The number of estimated parameters."""
         return int((~self.is_aliased_P).sum())
 
-    def _nearly_aliased(self) -> npt.NDArray[np.bool_]:
+    def nearly_aliased(self) -> npt.NDArray[np.bool_]:
         """Return a mask of the dropped parameters that are not exact combinations of the others.
 
         A pivot is the square of a term's independent part, and so is lost in rounding errors long before its score is.
@@ -145,8 +145,8 @@ def minimise(
         raise OverflowError
     ridge_P = np.zeros(len(start_P)) + ridge
     largest = float(np.diag(first.hessian_PP).max(initial=0))
-    negligible = _negligible(first.hessian_PP)
-    active_A = _independent(first.hessian_PP + np.diag(ridge_P), negligible)
+    negligible = negligible_curvature(first.hessian_PP)
+    active_A = independent(first.hessian_PP + np.diag(ridge_P), negligible)
     block = np.ix_(active_A, active_A)
 
     def objective(evaluation: Evaluation, at_P: F64) -> float:
@@ -155,7 +155,7 @@ def minimise(
     current, point_P, step_P = first, start_P, np.zeros(len(start_P))
     evaluations, stalls, movement = 1, 0, math.inf
     while True:
-        inverse_AA, condition = _invert((current.hessian_PP + np.diag(ridge_P))[block])
+        inverse_AA, condition = invert((current.hessian_PP + np.diag(ridge_P))[block])
         if inverse_AA is None:
             raise _diverged(divergence, names, step_P, ridge_P)
         gradient_P = current.gradient_P + ridge_P * point_P
@@ -203,11 +203,11 @@ def minimise(
     )
 
 
-def _negligible(hessian_PP: F64) -> float:
+def negligible_curvature(hessian_PP: F64) -> float:
     return max(_ALIASED * float(np.diag(hessian_PP).max(initial=0)), _RESOLUTION)
 
 
-def _independent(hessian_PP: F64, negligible: float) -> I64:
+def independent(hessian_PP: F64, negligible: float) -> I64:
     """Return the parameters whose Cholesky pivot, given the earlier ones of them, is not negligible."""
     factor_PP, kept = np.zeros_like(hessian_PP), []
     for index in range(len(hessian_PP)):
@@ -218,7 +218,7 @@ def _independent(hessian_PP: F64, negligible: float) -> I64:
     return np.array(kept, np.int64)
 
 
-def _invert(hessian_AA: F64) -> tuple[F64 | None, float]:
+def invert(hessian_AA: F64) -> tuple[F64 | None, float]:
     """Return the inverse, or ``None`` if rounding errors would dominate it, and the condition number."""
     if not hessian_AA.size:
         return hessian_AA, 1.0

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fl.analyses.survival.time_grid import _merge_ties
+from fl.analyses.survival.time_grid import merge_ties
 from fl.arrays import F64, I64
 
 
@@ -22,7 +22,7 @@ class Intervals:
     def __init__(self, entry_N: F64 | None, time_N: F64, event_N: F64, strata_N: I64, weights_N: F64) -> None:
         size = len(time_N)
         times = time_N if entry_N is None else np.concatenate([time_N, entry_N])
-        ranks = np.unique(_merge_ties(times), return_inverse=True)[1] + 1
+        ranks = np.unique(merge_ties(times), return_inverse=True)[1] + 1
         origin_N = strata_N * (len(times) + 1)
         start_N, stop_N = origin_N + (0 if entry_N is None else ranks[size:]), origin_N + ranks[:size]
         self.strata_N, self.weights_N = strata_N, weights_N

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.analyses.dependence import sum_by_cluster
-from fl.analyses.survival.time_grid import _merge_ties
+from fl.analyses.survival.time_grid import merge_ties
 from fl.arrays import F64, I64
 from fl.metrics import distributions
 
@@ -33,9 +33,9 @@ class Spells:
     def of(cls, time_N: F64, is_event_N: npt.NDArray[np.bool_], group_N: F64, entry_N: F64 | None) -> Spells:
         """Number one stratum's exact event times. A row that is at risk at none of them ends before it begins."""
         if entry_N is None:
-            time_N, entry_N = _merge_ties(time_N), np.full(len(time_N), -np.inf)
+            time_N, entry_N = merge_ties(time_N), np.full(len(time_N), -np.inf)
         else:
-            time_N, entry_N = np.split(_merge_ties(np.concatenate([time_N, entry_N])), 2)
+            time_N, entry_N = np.split(merge_ties(np.concatenate([time_N, entry_N])), 2)
         times_T = np.unique(time_N[is_event_N])
         first_N, end_N = np.searchsorted(times_T, [entry_N, time_N], "right")
         return cls(first_N, end_N - 1, is_event_N, group_N.astype(np.int64))

@@ -17,7 +17,7 @@ import dataclasses
 
 import numpy as np
 
-from fl.analyses.survival.time_grid import _merge_ties
+from fl.analyses.survival.time_grid import merge_ties
 from fl.arrays import F64, I64
 
 MAX_LOG_RANGE = 300.0
@@ -43,7 +43,7 @@ class RiskSets:
     @classmethod
     def of(cls, time_N: F64, event_N: F64) -> RiskSets:
         """Sort a stratum's rows."""
-        time_N = _merge_ties(time_N)
+        time_N = merge_ties(time_N)
         order_N = np.lexsort((event_N, -time_N))
         events_E = np.flatnonzero(event_N[order_N])
         keys_E = -time_N[order_N[events_E]]

@@ -41,9 +41,9 @@ class Curve:
     medians: dict[str, float | None]
     is_merged: bool = False
     median_from: float | None = None
-    _named: dict[int, dict[str, float]] = dataclasses.field(default_factory=dict, kw_only=True)
+    named: dict[int, dict[str, float]] = dataclasses.field(default_factory=dict, kw_only=True)
     """Survival and its band at the named grid indices that output control allows."""
-    _ends: tuple[int, ...] = dataclasses.field(default=(), kw_only=True)
+    ends: tuple[int, ...] = dataclasses.field(default=(), kw_only=True)
     """The grid index of each of ``rows``."""
 
 
@@ -121,7 +121,7 @@ def estimate_curve(
     is_merged = np.flatnonzero(events_T + censored_T).tolist() != sorted(ends)
     median_from = None if median + 1 in cuts else crossing(survival_T, rounds_down=True)
     exact = {it: {"survival": survival_T[it], "lower": lower_T[it], "upper": upper_T[it]} for it in allowed}
-    return Curve(rows, medians, is_merged, median_from, _named=exact, _ends=tuple(ends_R.tolist()))
+    return Curve(rows, medians, is_merged, median_from, named=exact, ends=tuple(ends_R.tolist()))
 
 
 def greenwood(events: I64, at_risk: I64) -> F64:

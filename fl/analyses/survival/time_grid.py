@@ -26,7 +26,7 @@ _TIED = 2.0**-26
 """Times within this relative distance, 1.5e-8 as in R, are equal. A computed duration has rounding errors."""
 
 
-def _merge_ties(time_N: F64) -> F64:
+def merge_ties(time_N: F64) -> F64:
     """Replace times that differ only by rounding errors with the earliest of them."""
     times, places_N = np.unique(time_N, return_inverse=True)
     if len(times) < 2:
@@ -84,9 +84,9 @@ class TimeGrid:
 
     def indices(self, time_N: F64) -> I64:
         """Round times from 0 up to the grid. A time after ``until`` gets the index T."""
-        return self._round(time_N, np.ceil)
+        return self.round(time_N, np.ceil)
 
-    def _round(self, time_N: F64, direction: np.ufunc) -> I64:
+    def round(self, time_N: F64, direction: np.ufunc) -> I64:
         with np.errstate(over="ignore"):
             steps_N = np.minimum(time_N / self.step, self.shape[2])
             nearest_N = np.rint(steps_N)

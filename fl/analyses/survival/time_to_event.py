@@ -56,11 +56,11 @@ class TimeToEvent(Analysis):
     def _event_column(self) -> str | None:
         return self.event
 
-    def _describe_event(self, name: str) -> str:
+    def describe_event(self, name: str) -> str:
         return yes_no.describe(name, self.value_map, self.missing_values)
 
     def _event_notes(self, *, has_censoring: bool = True) -> list[str]:
-        notes = [self._describe_event(self.event)]
+        notes = [self.describe_event(self.event)]
         if not has_censoring:
             notes.append(
                 f"No row is censored. If that is unexpected, check the codes of {self.event} and task.value_map."

@@ -148,7 +148,7 @@ def _statistics_file(path: Path, request: ReaderArguments, keep: Sequence[str] |
 
 
 def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
-    sheet, names, rows, _, (top, left) = workbook._read_sheet(path, request)
+    sheet, names, rows, _, (top, left) = workbook.read_sheet_with_origin(path, request)
     selection = Selection.of(path, names, request.columns, keep)
     numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
     shown = padded.read(path, sheet) if numeric else {}
@@ -160,7 +160,7 @@ def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) 
         for number, row in enumerate(rows, top):
             row += [shown.get((number, left + at), row[at]) for at in selection.kept.values()]
         selection = Selection(selection.columns, {name: at for at, name in enumerate(selection.kept, len(names))})
-    return _from_rows(selection, rows, len(rows), usual=None)
+    return from_rows(selection, rows, len(rows), usual=None)
 
 
 def _json(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
@@ -179,7 +179,7 @@ def _json(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> I
         records, _ = json_records.read_rows(path, decoding)
         names, count = dict.fromkeys(name for record in records for name in record), len(records)
     rows = ([record.get(name) for name in names] for record in records)
-    return _from_rows(Selection.of(path, list(names), request.columns, keep), rows, count, usual=".")
+    return from_rows(Selection.of(path, list(names), request.columns, keep), rows, count, usual=".")
 
 
 def _json_lines(path: Path, decoding: Decoding) -> Iterator[dict[str, Any]]:
@@ -190,7 +190,7 @@ def _json_lines(path: Path, decoding: Decoding) -> Iterator[dict[str, Any]]:
             yield record
 
 
-def _from_rows(selection: Selection, rows: Iterable[Sequence[Any]], count: int, **more: Any) -> Iterator[Batch]:
+def from_rows(selection: Selection, rows: Iterable[Sequence[Any]], count: int, **more: Any) -> Iterator[Batch]:
     remaining, start = iter(rows), 0
     while part := list(itertools.islice(remaining, BATCH_ROWS)):
         by_place = {place: [row[place] for row in part] for place in selection.places}
@@ -202,10 +202,10 @@ def _csv(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> It
     form = detect_format(path, request.columns, request.separator, scan(path, request.encoding), given=request.header)
     if len(form.names) == 1 and request.decimal == ",":  # a single column does not show its separator
         form = dataclasses.replace(form, separator=";")
-    return _csv_batches(path, form, Selection.of(path, form.names, request.columns, keep))
+    return csv_batches(path, form, Selection.of(path, form.names, request.columns, keep))
 
 
-def _csv_batches(path: Path, form: CsvFormat, selection: Selection) -> Iterator[Batch]:
+def csv_batches(path: Path, form: CsvFormat, selection: Selection) -> Iterator[Batch]:
     import pyarrow as pa
 
     usual, start = "." if form.separator == "," else None, 0

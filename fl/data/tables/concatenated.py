@@ -25,7 +25,7 @@ class ConcatenatedTable(Table):
     def __init__(self, first: Table, second: Table) -> None:
         self.first, self.second = self._tables = first, second
         self.path, self.is_lenient, self.num_rows = first.path, False, first.num_rows + second.num_rows
-        self._skipped_empty_rows = first._skipped_empty_rows or second._skipped_empty_rows
+        self.skipped_empty_rows = first.skipped_empty_rows or second.skipped_empty_rows
 
     @property
     def format_description(self) -> str:

@@ -34,7 +34,7 @@ def read(path: Path, request: ReaderArguments) -> Table:
     with path.open("rb") as file:
         is_array = file.read(4096).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"[")
     nested = [column for column, rules in request.rules.items() if rules.is_nested]
-    has_texts = any(map(request._is_text, request.columns))
+    has_texts = any(map(request.is_text, request.columns))
     options = arrow.ReadOptions(block_size=1 << 24)  # a line has to fit into a block
     literal_rows = functools.cache(lambda: read_rows(path, decoding, nested, _parse_number=str)[0])
     lines = None
@@ -46,11 +46,11 @@ def read(path: Path, request: ReaderArguments) -> Table:
         found = {name: lines.column(at) for name, at in places.items()}
         if not any(pa.types.is_nested(found[name].type) for name in (found if has_texts else nested)):
             for name, at in places.items():
-                if request._is_text(name) and pa.types.is_timestamp(found[name].type):  # inferred from the strings
+                if request.is_text(name) and pa.types.is_timestamp(found[name].type):  # inferred from the strings
                     schema = pa.schema({lines.column_names[at]: pa.string()})
                     as_strings = arrow.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore")
                     found[name] = arrow.read_json(path, options, as_strings).column(0)
-                elif request._is_text(name) and found[name].type in (pa.int64(), pa.float64()):
+                elif request.is_text(name) and found[name].type in (pa.int64(), pa.float64()):
                     literals = [row.get(lines.column_names[at]) for row in literal_rows()]
                     found[name] = cells.to_arrow(literals, is_number=False, is_text=True)
             return Table.of(path, found, request, ["JSON Lines"], usual=".")
@@ -61,7 +61,7 @@ def read(path: Path, request: ReaderArguments) -> Table:
         values = [row.get(names[place]) for row in rows]
         if not decoding.is_valid:
             values = [None if UNDECODABLE in json.dumps(cell, ensure_ascii=False) else cell for cell in values]
-        if request._is_text(column):
+        if request.is_text(column):
             for at, cell in enumerate(values):
                 if type(cell) in (int, float):
                     values[at] = literal_rows()[at][names[place]]
@@ -79,7 +79,7 @@ def read(path: Path, request: ReaderArguments) -> Table:
                 public = f"{what}; {hint}"
             raise TaskError(f"{path}: {what}", hint=hint, public=public)
         found[column] = cells.to_arrow(
-            values, is_number=request.parses_as_number(column), is_text=request._is_text(column)
+            values, is_number=request.parses_as_number(column), is_text=request.is_text(column)
         )
     return Table.of(path, found, request, [form], usual=".")
 

@@ -179,7 +179,7 @@ class Reader:
             raise TaskError(err.message, hint=hint, public=public) from err
         if self.keeps_records and not table.is_lenient:
             whole = batches.read_batches(path, ReaderArguments(**options), None)
-            table._drop_empty_rows(lambda: (row for batch in whole for row in batch.rows))
+            table.drop_empty_rows(lambda: (row for batch in whole for row in batch.rows))
         return table
 
     def rules(self, column: str, site: SiteTask) -> ColumnRules:

@@ -29,7 +29,7 @@ def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a file."""
     columns, note = read_cells(path, request)
     found = {
-        name: cells.to_arrow(values, is_number=request.parses_as_number(name), is_text=request._is_text(name))
+        name: cells.to_arrow(values, is_number=request.parses_as_number(name), is_text=request.is_text(name))
         for name, values in columns.items()
     }
     return Table.of(path, found, request, [note], usual=".")

@@ -27,7 +27,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.data.tables import cells, days, notation
 from fl.data.tables.batches import Batch
-from fl.data.tables.rules import ColumnRules, _mask
+from fl.data.tables.rules import ColumnRules, mask
 from fl.data.tables.table import Table
 from fl.errors import TaskError
 
@@ -122,7 +122,7 @@ class _Column(Table):
         self.factors, self._rows, self._reader, self._findings = reader.factors, rows, reader, findings
 
     def _parse_numbers(self, column: str) -> F64:
-        texts, found = self._columns[column], self._findings
+        texts, found = self.columns[column], self._findings
         parsed = _parse_plain(texts) if found.is_plain else None
         if parsed is None:
             found.is_plain, texts = False, self._rules[column].parsable(texts)
@@ -132,14 +132,14 @@ class _Column(Table):
         if parsed is None:
             parsed = self._parse_each(column, texts)
         for mark in marks:
-            if mark not in found.marks and _mask(notation.are_unambiguous(texts, mark)).any():
+            if mark not in found.marks and mask(notation.are_unambiguous(texts, mark)).any():
                 found.marks.add(mark)
             is_thousands = self._reader.decimal == notation.OTHER[mark]
             if mark in found.ambiguous_numbers and not is_thousands:
                 continue
             # Only a number with three digits after its separator can be ambiguous, and bytes are faster than patterns.
             places = np.flatnonzero(np.frombuffer(b"    " + content, np.uint8)[ends] == ord(mark))
-            places = places[_mask(notation.are_ambiguous(texts.take(places), besides=notation.OTHER[mark]))]
+            places = places[mask(notation.are_ambiguous(texts.take(places), besides=notation.OTHER[mark]))]
             if len(places) and mark not in found.ambiguous_numbers:
                 found.ambiguous_numbers[mark] = self._ambiguous_number(column, int(places[0]), texts)
             if is_thousands:
@@ -151,10 +151,10 @@ class _Column(Table):
         """Parse numbers with thousands separators or special signs, each in its own notation."""
         from pyarrow import compute
 
-        has_comma = _mask(compute.match_substring(texts, ",")) & ~_mask(notation.are_unambiguous(texts, "."))
-        has_comma |= _mask(notation.are_unambiguous(texts, ","))
+        has_comma = mask(compute.match_substring(texts, ",")) & ~mask(notation.are_unambiguous(texts, "."))
+        has_comma |= mask(notation.are_unambiguous(texts, ","))
         parsed = np.where(has_comma, notation.parse(texts, ",")[0], notation.parse(texts, ".")[0])
-        if (is_invalid := np.isnan(parsed) & _mask(texts.is_valid())).any():
+        if (is_invalid := np.isnan(parsed) & mask(texts.is_valid())).any():
             place = int(np.argmax(is_invalid))
             raise self._no_number(column, place, texts[place].as_py())
         return parsed
@@ -173,7 +173,7 @@ class _Column(Table):
         found, orders = self._findings, {text: days.order([text]) for text in texts}
         found.orders.update(filter(None, orders.values()))
         if found.ambiguous_date is None and (text := next(filter(days.is_ambiguous, texts), None)):
-            distinct, index = self._distinct(column)
+            distinct, index = self.distinct(column)
             place, why = int(np.argmax(index == distinct.index(text))), "which could start with the day or the month"
             hint = "pass --date-order day-first or --date-order month-first"
             error = self.refused(

@@ -45,7 +45,7 @@ class ColumnRules:
 
     def recode(self, text: str, *, is_number: bool = False) -> str | None:
         """Return a value's replacement, or the value itself. Set ``is_number`` if the file stores it as a number."""
-        index = self._matchers[is_number](text) if self.recodings else None
+        index = self.matchers[is_number](text) if self.recodings else None
         return text if index is None else self._unique_recodings[index][1]
 
     def recode_numbers(self, values_N: F64, texts: Any | None, factor: float) -> F64:
@@ -61,14 +61,14 @@ class ColumnRules:
             from pyarrow import compute
 
             signs = r"^(?:<=?|≤)\s*[.,]?\d" if self.censored == "half" else _CENSORED_PATTERN
-            is_censored = _mask(compute.match_substring_regex(notation.trimmed(texts), signs))
+            is_censored = mask(compute.match_substring_regex(notation.trimmed(texts), signs))
             result_N = np.where(is_censored, result_N / 2 if self.censored == "half" else np.nan, result_N)
         for source, replacement in reversed(self._numeric_recodings):
             if (number := words.number(source)) is not None:
                 # A float32 column holds -999.9 only approximately.
                 matches = (values_N == number) | (values_N == float(np.float32(number)) if number % 1 else False)
             elif texts is not None:
-                matches = _mask(_is_among(texts, [source]))
+                matches = mask(_is_among(texts, [source]))
             else:
                 continue
             result_N = np.where(matches, replacement, result_N)
@@ -107,24 +107,24 @@ class ColumnRules:
         """The missing-value codes that are dates, as days since ``days.EPOCH``."""
         return [days.parse(str(source), None).day for source, replacement in self.recodings if replacement is None]
 
-    def _widen(self, values_N: npt.NDArray[Any]) -> tuple[F64, npt.NDArray[np.bool_]]:
+    def widen(self, values_N: npt.NDArray[Any]) -> tuple[F64, npt.NDArray[np.bool_]]:
         """Convert float16 or float32 to float64, and restore the codes that the narrow type has rounded.
 
         Returns:
             The values, and a mask of those that could be either of two categories.
         """
         with np.errstate(over="ignore"):
-            rounded = self._codes.astype(values_N.dtype)
+            rounded = self.codes.astype(values_N.dtype)
         wide_N, is_ambiguous_N = values_N.astype(np.float64), np.zeros(values_N.shape, np.bool_)
-        for value in np.intersect1d(rounded[(rounded != self._codes) & np.isfinite(rounded)], values_N):
-            codes = self._codes[rounded == value]
+        for value in np.intersect1d(rounded[(rounded != self.codes) & np.isfinite(rounded)], values_N):
+            codes = self.codes[rounded == value]
             wide_N[values_N == value] = codes[0]
             if self.listed and len({self.recode(str(words.as_text(c)), is_number=True) for c in codes.tolist()}) > 1:
                 is_ambiguous_N |= values_N == value
         return wide_N, is_ambiguous_N
 
     @functools.cached_property
-    def _codes(self) -> F64:
+    def codes(self) -> F64:
         """The numbers that the settings list or recode."""
         named = (*self.listed, *(source for source, _ in self.recodings))
         numbers = (words.number(str(words.as_text(value)), any_zeros=True) for value in named)
@@ -136,7 +136,7 @@ class ColumnRules:
         return [pair for pair in self.recodings if first[words.as_text(pair[0])] is pair]
 
     @functools.cached_property
-    def _matchers(self) -> dict[bool, Callable[[str], int | None]]:
+    def matchers(self) -> dict[bool, Callable[[str], int | None]]:
         return {
             flag: words.value_matcher([source for source, _ in self._unique_recodings], is_number=flag)
             for flag in (False, True)
@@ -166,7 +166,7 @@ class ReaderArguments:
     keeps_empty: bool = dataclasses.field(default=False, kw_only=True)
     is_lenient: bool = False
 
-    def _is_text(self, column: str) -> bool:
+    def is_text(self, column: str) -> bool:
         return column in self.rules and self.rules[column].is_text
 
     def parses_as_number(self, column: str) -> bool:
@@ -182,5 +182,5 @@ def _is_among(texts: Any, sources: Sequence[str]) -> Any:
     return compute.is_in(lower, value_set=compute.utf8_lower(pa.array(sources, pa.string())))
 
 
-def _mask(booleans: Any) -> Any:
+def mask(booleans: Any) -> Any:
     return booleans.fill_null(False).to_numpy(zero_copy_only=False)

@@ -68,25 +68,25 @@ class Table:
         self.path, self.is_lenient = path, is_lenient
         self._ambiguous: dict[str, Any] = {}
         """In a lenient table: by column, the mask of the numbers whose separator could not be decided."""
-        self._columns = {name: _normalised(values) for name, values in columns.items()}
-        self._numbers = [name for name in numbers if name in self._columns]
+        self.columns = {name: _normalised(values) for name, values in columns.items()}
+        self._numbers = [name for name in numbers if name in self.columns]
         self._form, self._left_out = list(form), list(left_out)
         self._given, self._usual = decimal, usual
         self.factors: Mapping[str, float] = {}
         """Unit conversion factors of the columns whose unit differs from the run file's."""
         self._rows: I64 | None = None
-        self._site_rows: I64 | None = None
+        self.site_rows: I64 | None = None
         """In a table that several sites share: the rows whose codes are checked, so that the right site is named."""
-        self._rules = {name: (rules or {}).get(name) or ColumnRules() for name in self._columns}
+        self._rules = {name: (rules or {}).get(name) or ColumnRules() for name in self.columns}
         self._has_settings = bool(rules)  # errors must not name settings that the calling task lacks
         # A task reads each column more than once, so texts are parsed and numbers are checked only the first time.
         self._parsed: dict[str, F64] = {}
         self._parsed_dates: dict[str, tuple[F64, F64]] = {}
         self._checked: set[str] = set()
-        self.num_rows = len(next(iter(self._columns.values())))
-        self._skipped_empty_rows = False
+        self.num_rows = len(next(iter(self.columns.values())))
+        self.skipped_empty_rows = False
         if not (keeps_empty or is_lenient):
-            self._drop_empty_rows()
+            self.drop_empty_rows()
 
     @classmethod
     def of(
@@ -121,7 +121,7 @@ class Table:
         if not (count := int(is_dropped.sum())):
             return
         kept = np.flatnonzero(~is_dropped)
-        self._columns = {name: values.filter(~is_dropped) for name, values in self._columns.items()}
+        self.columns = {name: values.filter(~is_dropped) for name, values in self.columns.items()}
         self._parsed = {name: values[kept] for name, values in self._parsed.items()}
         self._rows, self.num_rows = kept + 1 if self._rows is None else self._rows[kept], len(kept)
         self._parsed_dates.clear()
@@ -142,7 +142,7 @@ class Table:
         """
         import pyarrow as pa
 
-        values, rules, factor = self._columns[column], self._rules[column], self.factors.get(column, 1.0)
+        values, rules, factor = self.columns[column], self._rules[column], self.factors.get(column, 1.0)
         if not pa.types.is_string(values.type):
             array = rules.recode_numbers(self._cast(column, self._widened(column)), None, factor)
         else:
@@ -187,7 +187,7 @@ class Table:
         Raises:
             TaskError: If a value is neither; the message names the row.
         """
-        texts, index = self._distinct(column)
+        texts, index = self.distinct(column)
         truths = _map_distinct(words.yes_no_value, texts, index)
         if (truths == -1).any():
             row, what = int(np.argmax(truths == -1)), "neither yes nor no"
@@ -239,7 +239,7 @@ class Table:
         """
         numbers: dict[str, int] = {}
         keys = _map_distinct(
-            lambda text: numbers.setdefault(words.normalise(text), len(numbers)), *self._distinct(column)
+            lambda text: numbers.setdefault(words.normalise(text), len(numbers)), *self.distinct(column)
         )
         if (is_missing := np.isnan(keys) | (keys == numbers.get("", -1))).any():
             hint = "every row needs a value, because it determines the split"
@@ -249,7 +249,7 @@ class Table:
 
     def texts(self, column: str) -> Any:
         """Return a column's raw Arrow array."""
-        return self._columns[column]
+        return self.columns[column]
 
     def reject(self, error: TaskError) -> None:
         """Raise the error of an invalid value. A lenient table only logs it at the site, and the caller blanks it."""
@@ -297,8 +297,8 @@ class Table:
         """The numeric columns that are stored as strings, prepared for parsing."""
         import pyarrow as pa
 
-        are_texts = (name for name in self._numbers if pa.types.is_string(self._columns[name].type))
-        return {name: self._rules[name].parsable(self._columns[name]) for name in are_texts}
+        are_texts = (name for name in self._numbers if pa.types.is_string(self.columns[name].type))
+        return {name: self._rules[name].parsable(self.columns[name]) for name in are_texts}
 
     @functools.cached_property
     def _marks(self) -> dict[str, notation.Mark]:
@@ -324,7 +324,7 @@ class Table:
 
     def _parse_numbers(self, column: str) -> F64:
         """Parse a column of strings in the notation of the table."""
-        texts = self._texts.get(column, self._columns[column])
+        texts = self._texts.get(column, self.columns[column])
         parsed, wrong = notation.parse(texts, self._mark_of(column, texts))
         if wrong is not None:
             self.reject(self._no_number(column, wrong, texts[wrong].as_py()))
@@ -431,15 +431,15 @@ class Table:
         return error
 
     def _cell(self, column: str, place: int) -> str | None:
-        return words.as_text(self._columns[column][place].as_py())
+        return words.as_text(self.columns[column][place].as_py())
 
     def _is_stored_as_number(self, column: str) -> bool:
         import pyarrow as pa
 
-        kind = self._columns[column].type
+        kind = self.columns[column].type
         return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
-    def _distinct(self, column: str) -> tuple[list[str | None], I64]:
+    def distinct(self, column: str) -> tuple[list[str | None], I64]:
         """Return a column's distinct values as recoded strings (``None`` for null), and each row's index into them."""
         encoded = _concatenated(self._widened(column)).dictionary_encode()
         rules, is_number = self._rules[column], self._is_stored_as_number(column)
@@ -450,7 +450,7 @@ class Table:
     def _indices(self, column: str, listed: Sequence[words.Value], *, warns: bool = False) -> F64:
         is_number = self._is_stored_as_number(column)
         choice = functools.cache(words.category_indexer(listed, is_number=is_number))
-        texts, index = self._distinct(column)
+        texts, index = self.distinct(column)
         if warns:
             counts = Counter[str]()
             for text, count in zip(texts, np.bincount(index, minlength=len(texts)).tolist(), strict=True):
@@ -467,7 +467,7 @@ class Table:
         rules, is_number = self._rules[column], self._is_stored_as_number(column)
         if not any(replacement for _, replacement in rules.recodings):
             return
-        values = self._widened(column) if self._site_rows is None else self._widened(column).take(self._site_rows)
+        values = self._widened(column) if self.site_rows is None else self._widened(column).take(self.site_rows)
         texts = list(filter(None, map(words.as_text, values.unique().to_pylist())))
         if is_yes_no and yes_no.check_unnamed(self.path, column, rules, texts, is_number=is_number):
             return
@@ -480,10 +480,10 @@ class Table:
         """Return a column, with the codes restored that float16 or float32 has rounded."""
         import pyarrow as pa
 
-        values, rules = self._columns[column], self._rules[column]
+        values, rules = self.columns[column], self._rules[column]
         if values.type not in (pa.float16(), pa.float32()) or not (rules.listed or rules.recodings or rules.is_yes_no):
             return values
-        wide_N, is_ambiguous_N = rules._widen(values.to_numpy(zero_copy_only=False))
+        wide_N, is_ambiguous_N = rules.widen(values.to_numpy(zero_copy_only=False))
         if is_ambiguous_N.any():
             place, what = int(np.argmax(is_ambiguous_N)), "holds a rounded code"
             why, hint = "which could be either of two listed values", "export the column as text, integers or float64"
@@ -498,7 +498,7 @@ class Table:
 
         if column in self._parsed_dates:
             return self._parsed_dates[column]
-        values, rules = self._columns[column], self._rules[column]
+        values, rules = self.columns[column], self._rules[column]
         is_mapped = any(replacement is not None for _, replacement in rules.recodings)
         values = notation.trimmed(values) if pa.types.is_string(values.type) else values
         day, time_us = (None if is_mapped else days.from_arrow(values)) or self._parse_dates(column)
@@ -520,7 +520,7 @@ class Table:
 
     def _parse_dates(self, column: str) -> tuple[F64, F64]:
         rules = self._rules[column]
-        texts, index = self._distinct(column)
+        texts, index = self.distinct(column)
         known = [text for text in texts if text and not words.is_missing(text)]
         orders = self._date_orders(column, known)
         parsed = {text: days.parse(text, orders[text], rules.year_cutoff or days.YEAR_CUTOFF) for text in known}
@@ -542,13 +542,13 @@ class Table:
         """Return the order of day and month in each of a column's distinct dates: the order of the column."""
         return dict.fromkeys(texts, days.order(texts))
 
-    def _drop_empty_rows(self, records: Callable[[], Iterable[int]] = tuple) -> None:
+    def drop_empty_rows(self, records: Callable[[], Iterable[int]] = tuple) -> None:
         import pyarrow as pa
         from pyarrow import compute
 
         is_empty: Any = None
-        for name in sorted(self._columns, key=lambda name: pa.types.is_string(self._columns[name].type)):
-            values = self._columns[name]
+        for name in sorted(self.columns, key=lambda name: pa.types.is_string(self.columns[name].type)):
+            values = self.columns[name]
             if pa.types.is_string(values.type) and self._rules[name].is_text:  # "None" and "NA" are texts too
                 is_blank = compute.equal(compute.utf8_trim_whitespace(values), "")
                 values = compute.if_else(is_blank, None, values)
@@ -561,7 +561,7 @@ class Table:
         if is_empty is not None and (is_empty := is_empty.to_numpy(zero_copy_only=False)).any():
             is_record = np.isin(np.arange(1, self.num_rows + 1), list(records()))
             is_dropped = is_empty & ~is_record
-            self._skipped_empty_rows = bool(is_dropped.any())
+            self.skipped_empty_rows = bool(is_dropped.any())
             self.drop(is_dropped, "empty row{s}")
 
 

@@ -18,7 +18,7 @@ def read(path: Path, request: ReaderArguments) -> Table:
     sheet, names, rows, titles = read_sheet(path, request)
     table = {
         column: cells.to_arrow(
-            [row[place] for row in rows], is_number=request.parses_as_number(column), is_text=request._is_text(column)
+            [row[place] for row in rows], is_number=request.parses_as_number(column), is_text=request.is_text(column)
         )
         for column, place in header.locate(path, request.columns, names).items()
     }
@@ -32,10 +32,12 @@ def read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], li
     Raises:
         TaskError: If it cannot be read, or not exactly one sheet has all the columns.
     """
-    return _read_sheet(path, request)[:4]
+    return read_sheet_with_origin(path, request)[:4]
 
 
-def _read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
+def read_sheet_with_origin(
+    path: Path, request: ReaderArguments
+) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
     """As ``read_sheet``, followed by the row and the column of the first data cell in the sheet."""
     require("python_calamine", extra="tables")
     import python_calamine as calamine

@@ -132,7 +132,7 @@ def _sources(rules: ColumnRules, *, meaning: bool) -> list[str]:
 
 
 def _is_named(rules: ColumnRules, text: str, *, is_number: bool) -> bool:
-    return rules._matchers[is_number](text) is not None
+    return rules.matchers[is_number](text) is not None
 
 
 def _is_number(text: str) -> bool:

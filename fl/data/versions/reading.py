@@ -50,7 +50,7 @@ def read(
         yield from _sheets(path, declared, given)
     elif name.endswith(files.TEXTS):
         form = _csv_format(path, scan(path, encoding), declared, given)
-        yield batches._csv_batches(path, form, Selection.of(path, form.names, (), None))
+        yield batches.csv_batches(path, form, Selection.of(path, form.names, (), None))
     else:
         request = ReaderArguments(
             columns=(), numbers=(), separator=",", decimal=None, encoding=encoding, header=None, rules={}
@@ -97,7 +97,7 @@ def _sheets(path: Path, declared: Sequence[str], given: Sequence[str] | None) ->
                 names = _numbered(names)
                 start -= 1
         if any(names):
-            yield batches._from_rows(Selection.of(path, names, (), None), rows[start:], len(rows))
+            yield batches.from_rows(Selection.of(path, names, (), None), rows[start:], len(rows))
 
 
 def _usual_width(form: CsvFormat) -> tuple[bool, int, int]:

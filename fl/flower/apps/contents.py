@@ -111,12 +111,12 @@ def measure(values: Mapping[str, object]) -> Measurements:
         else:
             is_complete = False
     if len(metrics) > MAX_METRICS:
-        kept = list(dict.fromkeys([*_main_names(metrics), *metrics]))[:MAX_METRICS]
+        kept = list(dict.fromkeys([*main_names(metrics), *metrics]))[:MAX_METRICS]
         metrics, is_complete = {name: metrics[name] for name in kept}, False
     return Measurements(num_examples, metrics, is_complete)
 
 
-def _main_names(names: Collection[str]) -> list[str]:
+def main_names(names: Collection[str]) -> list[str]:
     """Return the names of the loss and the accuracy, which other metrics must not displace."""
     return [name for name in (main_metric("loss", names), main_metric("accuracy", names)) if name]
 

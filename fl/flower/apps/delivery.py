@@ -139,9 +139,9 @@ class Delivery(AppGrid):
             self._unanswered.pop(arrived.metadata.reply_to_message_id, None)
             yield arrived
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         with self._reporting_failure():
-            yield from self._grid._peek(message_ids, timeout_s)
+            yield from self._grid.peek(message_ids, timeout_s)
 
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """See ``AppGrid``. The protocol handles dropouts itself, and its stages must not be repeated."""
@@ -236,8 +236,8 @@ def _snapshots(messages: Iterable[Message]) -> Iterator[Message]:
         copied = copy.copy(message)
         copied.content = RecordDict()
         for name, record in message.content.items():
-            owned = app_messages._copy_record(record)
-            copied.content[name] = shared.setdefault(app_messages._identity(owned), owned)
+            owned = app_messages.copy_record(record)
+            copied.content[name] = shared.setdefault(app_messages.identity(owned), owned)
         yield copied
 
 

@@ -103,7 +103,7 @@ class AppGrid(Grid):
                 return
             self.sleep(min(POLL_S, left_s))
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         """Yield the ids and replies of the messages that are answered in time. The app can still pull them."""
         return iter(())
 
@@ -192,8 +192,8 @@ class GridLayer(AppGrid):
         """See ``AppGrid``."""
         return self.inner.wait(message_ids, timeout)
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
-        return self.inner._peek(message_ids, timeout_s)
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+        return self.inner.peek(message_ids, timeout_s)
 
     def site_of(self, node_id: int) -> str:
         """See ``AppGrid``."""

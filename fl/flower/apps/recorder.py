@@ -59,7 +59,7 @@ class Recorder(GridLayer):
     def __init__(self, inner: AppGrid, journal: Journal) -> None:
         super().__init__(inner)
         self._journal, self._rounds = journal, Rounds(journal)
-        self._rounds._peek, self._waiting = inner._peek, Waiting(journal)
+        self._rounds.peek, self._waiting = inner.peek, Waiting(journal)
         self._lock = threading.RLock()
         self._storage_error: StorageError | None = None
         self._result: _Result | None = None
@@ -91,7 +91,7 @@ class Recorder(GridLayer):
         """See ``Grid``."""
         message_ids = list(message_ids)
         with self._recording() as rounds:
-            rounds._unread.difference_update(message_ids)
+            rounds.unread.difference_update(message_ids)
         replies = list(self.inner.pull_messages(message_ids))
         with self._recording() as rounds:
             for reply in replies:
@@ -101,7 +101,7 @@ class Recorder(GridLayer):
     def wait(self, message_ids: Collection[str], timeout: float | None) -> Iterator[Message]:
         """See ``AppGrid``."""
         with self._recording() as rounds:
-            rounds._unread.difference_update(message_ids)
+            rounds.unread.difference_update(message_ids)
         for reply in self.inner.wait(message_ids, timeout):
             with self._recording() as rounds:
                 rounds.receive(reply)
@@ -203,7 +203,7 @@ class Recorder(GridLayer):
             RunError: If every reply was an error, or training has made the model NaN.
         """
         with self._recording() as rounds:
-            rounds._record_unread(_UNREAD_TIMEOUT_S, ("train", "query", "evaluate"))
+            rounds.record_unread(_UNREAD_TIMEOUT_S, ("train", "query", "evaluate"))
             rounds.end_strategy()
             self.check()
             rounds.finish()
@@ -230,7 +230,7 @@ class Recorder(GridLayer):
                 rounds.end_strategy()
                 self._store(*found, is_final=False)
 
-    def _report_replay(self, is_replaying: Callable[[], bool]) -> None:
+    def report_replay(self, is_replaying: Callable[[], bool]) -> None:
         self._waiting.follow(is_replaying)
 
     def _check_storage(self) -> None:

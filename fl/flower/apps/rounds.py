@@ -139,9 +139,9 @@ class Rounds:
         self._now_s = journal.clock.monotonic
         self._written = _written_events(journal)
         self._seen = Counter[Key]()
-        self._unread: set[str] = set()
+        self.unread: set[str] = set()
         """The messages of rounds whose replies the app has not asked for, and that the journal may lack."""
-        self._peek: Callable[[Collection[str], float], Iterable[tuple[str, Message]]] = lambda *_: ()
+        self.peek: Callable[[Collection[str], float], Iterable[tuple[str, Message]]] = lambda *_: ()
 
     # ---- messages ----
 
@@ -159,7 +159,7 @@ class Rounds:
                 elif phase != "initialise":
                     request.phase = "other"
         position.requests.update(requests)
-        self._unread.update(key for key, request in requests.items() if request.phase in ("train", "query", "evaluate"))
+        self.unread.update(key for key, request in requests.items() if request.phase in ("train", "query", "evaluate"))
 
     def receive(self, reply: Message) -> None:
         """Record a reply, unless it was recorded before or its message is unknown."""
@@ -417,7 +417,7 @@ class Rounds:
 
     def _close(self, batch: _Batch, because: Reason) -> None:
         if batch.waiting:
-            self._record_unread()
+            self.record_unread()
         entry = self.journal.state.round(batch.round)
         landed, failed = (entry.landed, entry.failed) if batch.waiting and batch.phase != "secagg" else ({}, {})
         survivors = tuple(sorted({*batch.survivors, *landed}))
@@ -486,14 +486,14 @@ class Rounds:
 
     # ---- replies ----
 
-    def _record_unread(self, timeout_s: float = 0.0, phases: Collection[str] = ("train", "query")) -> None:
+    def record_unread(self, timeout_s: float = 0.0, phases: Collection[str] = ("train", "query")) -> None:
         """Record the replies that have arrived although the app has not asked for them."""
         requests = self.position.requests
-        self._unread = {key for key in self._unread if key in requests and not self._is_recorded(requests[key])}
-        keys = [key for key in self._unread if requests[key].phase in phases]
+        self.unread = {key for key in self.unread if key in requests and not self._is_recorded(requests[key])}
+        keys = [key for key in self.unread if requests[key].phase in phases]
         keys.sort(key=lambda key: (requests[key].round, requests[key].site))
-        for key, reply in self._peek(keys, timeout_s) if keys else ():
-            self._unread.remove(key)
+        for key, reply in self.peek(keys, timeout_s) if keys else ():
+            self.unread.remove(key)
             request = requests[key]
             waited_s = self._since(request.sent_s)
             if failure := contents.failure_of(reply):
@@ -672,7 +672,7 @@ class Rounds:
         """Keep the first names of each source, so that changing names cannot grow the centre's store without bound."""
         known = self.position.metric_names.setdefault(source, [])
         new = [name for name in found.metrics if name not in known]
-        known += contents._main_names(new)[: contents.MAX_METRICS + _SPARE_NAMES - len(known)]
+        known += contents.main_names(new)[: contents.MAX_METRICS + _SPARE_NAMES - len(known)]
         known += [name for name in new if name not in known][: max(0, contents.MAX_METRICS - len(known))]
         metrics = {name: value for name, value in found.metrics.items() if name in known}
         if not found.is_complete or len(metrics) < len(found.metrics):

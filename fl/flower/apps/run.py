@@ -68,7 +68,7 @@ def run_with_journal(
                 raise
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
-            recorder._report_replay(replay._is_replaying)
+            recorder.report_replay(replay.is_replaying)
             requirements.check(delivery, journal, (journal.directory / app_run.BUNDLE).read_bytes())
             secret = seed.load_or_create(directory)
             try:

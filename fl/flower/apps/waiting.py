@@ -36,11 +36,11 @@ def on_too_few_nodes(report: Callable[[int, int], None]) -> Iterator[None]:
 
 
 class Waiting:
-    """Appends a ``_RunWaiting`` event whenever the cause changes. It is not thread-safe."""
+    """Appends a ``RunWaiting`` event whenever the cause changes. It is not thread-safe."""
 
     def __init__(self, journal: Journal) -> None:
         self._is_replaying: Callable[[], bool] = lambda: False
-        self._journal, self._last = journal, events._RunWaiting()
+        self._journal, self._last = journal, events.RunWaiting()
         self._online = self._needed = self._polls = 0
         self._first_poll_s = self._last_poll_s = 0.0
         self._thread: int | None = None
@@ -77,11 +77,11 @@ class Waiting:
     def _update(self) -> None:
         is_polling = self._polls >= MIN_POLLS and self._last_poll_s - self._first_poll_s >= MIN_POLLING_S
         if self._is_replaying():
-            event = events._RunWaiting(cause="replay")
+            event = events.RunWaiting(cause="replay")
         elif self._online < self._needed if self._needed else is_polling:
-            event = events._RunWaiting(cause="sites", needed=self._needed, online=self._online)
+            event = events.RunWaiting(cause="sites", needed=self._needed, online=self._online)
         else:
-            event = events._RunWaiting()
+            event = events.RunWaiting()
         if event != self._last:
             self._journal.append(event)
             self._last = event

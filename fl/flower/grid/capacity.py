@@ -59,7 +59,7 @@ def check_disk(number: int, model: ArrayFile, sites: int, gateway: Path | None, 
             )
 
 
-def _await_space(journal: Path, wait_s: float, check: Callable[[], None]) -> None:
+def await_space(journal: Path, wait_s: float, check: Callable[[], None]) -> None:
     """Repeat a ``check_disk`` until it passes, and raise its error after ``wait_s``."""
     ends_at, is_waiting = time.monotonic() + wait_s, False
     while True:

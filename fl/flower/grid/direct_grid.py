@@ -192,7 +192,7 @@ class DirectGrid(Grid):
         waiting, is_last = set(message_ids), False
         deadline = float("inf") if timeout is None else time.monotonic() + timeout
         while waiting and not is_last:
-            if excuses_queue and timeout is not None and any(self._state_of(key) is State.QUEUED for key in waiting):
+            if excuses_queue and timeout is not None and any(self.state_of(key) is State.QUEUED for key in waiting):
                 deadline = time.monotonic() + timeout
             is_last = time.monotonic() >= deadline  # the replies that have arrived by now still count
             left_s = deadline - time.monotonic()
@@ -230,7 +230,7 @@ class DirectGrid(Grid):
             if not (is_lost and self.resend(reply, message.error)):
                 yield message
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         """See ``AppGrid``. A lost message is left out, because pulling its reply would resend it."""
         keys, deadline = [key for key in message_ids if key in self._pending], time.monotonic() + timeout_s
         while time.monotonic() < deadline and not all(key in self._ready for key in keys):
@@ -238,7 +238,7 @@ class DirectGrid(Grid):
             self._maintain()
         for key in keys:
             reply = self._ready.get(key)
-            if reply and not (reply.error and _is_lost(reply.error)) and (message := reply._peek()):
+            if reply and not (reply.error and _is_lost(reply.error)) and (message := reply.peek()):
                 yield key, message
 
     def resend(self, reply: Reply, error: Error | None = None) -> bool:
@@ -264,7 +264,7 @@ class DirectGrid(Grid):
                         self._withdraw(sent)
             self._delete_unused_files()
 
-    def _state_of(self, message_id: str) -> State:
+    def state_of(self, message_id: str) -> State:
         """Return what a site is doing with a message."""
         sent = self._pending.get(message_id)
         return sent.state if sent and sent.state and self._connection.is_open else State.SILENT

@@ -77,7 +77,7 @@ class ServerBlobStore:
         self._published.add(digest)
         return digest
 
-    def _offer_base(self, directory: Path, archive: Path, digest: str) -> None:
+    def offer_base(self, directory: Path, archive: Path, digest: str) -> None:
         """Publish a sent base until ``close``; raises ``StorageError`` if the write fails."""
         self._directory = directory
         with writing(directory / digest):

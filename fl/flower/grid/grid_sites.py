@@ -254,16 +254,16 @@ class GridSites:
             )
         return reply
 
-    def _states(self, sites: Collection[str]) -> Mapping[str, State]:
+    def states(self, sites: Collection[str]) -> Mapping[str, State]:
         """See ``ReportsActivity``."""
-        return {message.site: self.grid._state_of(key) for key, message in self._awaited(sites).items()}
+        return {message.site: self.grid.state_of(key) for key, message in self._awaited(sites).items()}
 
-    def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
+    def withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
         """See ``ReportsActivity``."""
         latest_at = math.inf if superseded_for_s is None else time.monotonic() - superseded_for_s
         self._cancel([key for key, message in self._awaited(sites).items() if message.superseded_at <= latest_at])
 
-    def _keep_open(self, request: Request | None) -> None:
+    def keep_open(self, request: Request | None) -> None:
         """See ``OverlapsRequests``."""
         self._concurrent = request
 
@@ -272,7 +272,7 @@ class GridSites:
         earlier = self._awaited(sites)
         for message in earlier.values():
             message.superseded_at = min(message.superseded_at, time.monotonic())
-        self._cancel([key for key in earlier if self.grid._state_of(key) in (State.QUEUED, State.BEHIND)])
+        self._cancel([key for key in earlier if self.grid.state_of(key) in (State.QUEUED, State.BEHIND)])
 
     def _awaited(self, sites: Collection[str]) -> dict[str, _Outstanding]:
         """Return the messages of these sites' rounds and queries, oldest first."""
@@ -303,7 +303,7 @@ class GridSites:
         deadline = self._deadline_of(sent.request)
         digest = ""
         if self._base:
-            self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
+            self._blob_store.offer_base(self.grid.directory, self._base.path, self._base.description.digest)
         if model is not None:
             digest = self._publish(model)
             self._check_capacity(request, model, sites)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from fl.arrays import ArrayFile
-from fl.system.files.digests import Algorithm, _file_digests, file_digest
+from fl.system.files.digests import Algorithm, file_digest, file_digests
 from fl.system.files.hashes import MIN_BLAKE3_BYTES
 
 
@@ -36,5 +36,5 @@ class ModelNames:
         if committed := self._blake3_of(recorded):
             return committed
         # A BLAKE3 of a damaged file would vouch for the damage. Under the journal's digest, the sites refuse it.
-        sha256, blake3 = _file_digests(path, ["sha256", "blake3"])
+        sha256, blake3 = file_digests(path, ["sha256", "blake3"])
         return blake3 if sha256 == recorded else recorded

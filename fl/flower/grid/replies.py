@@ -84,7 +84,7 @@ class Reply:
         app_messages.set_reply_to(reply, self.reply_to)
         return reply
 
-    def _peek(self) -> Message | None:
+    def peek(self) -> Message | None:
         """Return the whole reply if it can be read, without confirming it."""
         with contextlib.suppress(objects.ReplyLostError, objects.InvalidObjectError):
             return self._whole()

@@ -19,7 +19,7 @@ from fl.flower.error_location import with_allowed_location
 from fl.flower.node import STEP, run_of, secure_site_of, site_of, store_release
 from fl.flower.secagg import stored_training
 from fl.flower.secagg.wire import COUNT, RECORD, TERMS, VECTOR, float32, is_training, model_of
-from fl.policy.app_checks import _check_unmasked, check_minimums
+from fl.policy.app_checks import check_minimums, check_unmasked
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import NO_KEYS
 from fl.privacy.ledger import note_unprotected
@@ -97,7 +97,7 @@ def _answer_unmasked(message: Message, context: Context, call_next: ClientAppCal
         return call_next(message, context)
     try:
         policy = OwnerPolicy.read(secure.directory)
-        _check_unmasked(policy, kind, site_of(context).access)
+        check_unmasked(policy, kind, site_of(context).access)
         reply = call_next(message, context)
         rows = None if reply.has_error() else _metrics_of(reply.content).get(records.NUM_EXAMPLES)
         rows = int(rows) if isinstance(rows, int | float) else None

@@ -109,7 +109,7 @@ def unsent_copy(message: Message, *, own_records: bool = False) -> Message:
     metadata, content = copy.copy(message.metadata), message.content
     vars(metadata)["_message_id"] = ""
     if own_records:
-        content = RecordDict({name: _copy_record(record) for name, record in content.items()})
+        content = RecordDict({name: copy_record(record) for name, record in content.items()})
     return make_message(metadata, content=content)
 
 
@@ -131,7 +131,7 @@ class _Hashed(NamedTuple):
     record: object
 
 
-class _ObjectIds:
+class ObjectIds:
     """Computes object ids, and hashes a record only once for all messages that share its values.
 
     It hashes copies, because Flower leaves memory views in a hashed array, which can then not be pickled.
@@ -145,9 +145,9 @@ class _ObjectIds:
         """Return the object id of a message with content. No array's buffer may change between calls."""
         content, self._latest = message.content.copy(), {}
         for name, record in message.content.items():
-            key = _identity(record)
+            key = identity(record)
             if key not in self._hashed:
-                owned = _copy_record(record)
+                owned = copy_record(record)
                 self._hashed[key] = _Hashed(owned.object_id, owned)
             vars(content)["_data"][name] = self._latest[key] = self._hashed[key]
         return make_message(message.metadata, content=content).object_id
@@ -157,16 +157,16 @@ class _ObjectIds:
         self._hashed = dict(self._latest)
 
 
-def _identity(value: object) -> object:
+def identity(value: object) -> object:
     """Return a key that is equal for records which share all their values, and is valid while those are alive."""
     if isinstance(value, Record):
-        return type(value), *((name, _identity(each)) for name, each in value.items())
+        return type(value), *((name, identity(each)) for name, each in value.items())
     if isinstance(value, Array):
         return value.dtype, tuple(value.shape), value.stype, id(value.data)
     return tuple(map(id, value)) if isinstance(value, list) else id(value)
 
 
-def _check_ttls(messages: Iterable[Message]) -> None:
+def check_ttls(messages: Iterable[Message]) -> None:
     """Raise ``ValueError``, as Flower's Grid does, if a message's TTL is not positive."""
     for message in messages:
         if not message.metadata.ttl > 0:
@@ -195,8 +195,8 @@ def node_from_bytes(data: bytes) -> NodeInfo:
     return NodeInfo.FromString(data)
 
 
-def _copy_record(record: Any) -> Any:
-    """Copy only the mutable parts, so that the copy has the record's ``_identity``."""
+def copy_record(record: Any) -> Any:
+    """Copy only the mutable parts, so that the copy has the record's ``identity``."""
     return type(record)({key: copy.copy(it) if isinstance(it, Array | list) else it for key, it in record.items()})
 
 

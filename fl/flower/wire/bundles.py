@@ -36,7 +36,7 @@ def pack(files: Mapping[str, bytes] | Mapping[str, Path]) -> bytes:
     return bundle
 
 
-def _pack_every_file(files: Mapping[str, bytes]) -> bytes:
+def pack_every_file(files: Mapping[str, bytes]) -> bytes:
     """As ``pack``, but also with the files that Flower's fixed patterns drop, such as ``lib/`` and ``*.txt``.
 
     Flower 1.41 and 1.42 apply the patterns only when they build a bundle, and install any file that its list names.

@@ -78,7 +78,7 @@ class FlowerRun:
         return self.sub_status or self.status
 
 
-class _FailedError(FLError):
+class FailedError(FLError):
     """SuperLink has failed a call through no fault of the caller."""
 
 
@@ -206,9 +206,9 @@ class Control(Closing):
             response = err.response
             known = FlowerError.from_json(response.text)
             if known is None:
-                raise _FailedError(f"{action}: the SuperLink failed with status {response.status_code}") from err
+                raise FailedError(f"{action}: the SuperLink failed with status {response.status_code}") from err
             reason = " ".join(filter(None, [known.message, known.public_details])).strip().rstrip(".")
-            kind = InputError if response.status_code < 500 else _FailedError
+            kind = InputError if response.status_code < 500 else FailedError
             raise kind(f"{action}: {reason[:1].lower()}{reason[1:]}") from err
         except (httpx.RequestError, ValueError) as err:
             hint = "start it with fl up, or see its log in the centre's state directory"

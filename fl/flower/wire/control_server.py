@@ -154,12 +154,12 @@ def run_stopped() -> bytes:
     return control_pb2.StopRunResponse(success=True).SerializeToString()
 
 
-def _parse_pull(body: bytes) -> int:
+def parse_pull(body: bytes) -> int:
     """Decode the request of ``flwr pull`` into the run ID."""
     return int(_parse(control_pb2.PullArtifactsRequest(), body).run_id)
 
 
-def _download_url(url: str) -> bytes:
+def download_url(url: str) -> bytes:
     """Encode the response to ``flwr pull``."""
     return control_pb2.PullArtifactsResponse(url=url).SerializeToString()
 

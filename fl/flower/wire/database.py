@@ -26,7 +26,7 @@ ORDER BY timestamp
 """
 
 
-def _tasks(database: Path) -> tuple[int, dict[int, bool]]:
+def tasks(database: Path) -> tuple[int, dict[int, bool]]:
     """Return the number of all tasks, and whether each unfinished one is pending, by ID; raises ``StorageError``."""
     with opened(database, "task") as db:
         if db is None:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from fl.flower.wire.database import opened
 
-_APPS = "apps"
+APPS = "apps"
 """The directory of ``FLWR_HOME`` in which ``wire.serverapp`` installs apps."""
 
 RUNS_SQL = """
@@ -88,7 +88,7 @@ def remove_runs(database: Path, flower_home: Path, run_ids: Collection[int], is_
             return False
         for digest in unused:
             _delete(db, tables, "fab_hash", digest)
-            _uninstall(flower_home / _APPS / digest)
+            _uninstall(flower_home / APPS / digest)
         db.execute("COMMIT")
         return True
 

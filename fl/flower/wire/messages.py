@@ -110,7 +110,7 @@ def split_message(message: Message) -> Parts:
     set_id(message, message.object_id)
     objects: dict[str, InflatableObject] = {}
     tree = _collect(message.metadata.message_id, message, objects)
-    return Parts(_head(message), tree, objects)
+    return Parts(head(message), tree, objects)
 
 
 def _collect(object_id: str, root: InflatableObject, objects: dict[str, InflatableObject]) -> ObjectTree:
@@ -120,7 +120,7 @@ def _collect(object_id: str, root: InflatableObject, objects: dict[str, Inflatab
     return ObjectTree(object_id=object_id, children=children)
 
 
-def _head(message: Message) -> MessageProto:
+def head(message: Message) -> MessageProto:
     return message_to_proto(message if message.has_error() else make_message(message.metadata, content=RecordDict()))
 
 

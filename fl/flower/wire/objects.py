@@ -30,7 +30,7 @@ from flwr.supercore.inflatable.inflatable_object import (
 )
 
 from fl.flower.wire.app_messages import Record
-from fl.flower.wire.messages import _head
+from fl.flower.wire.messages import head
 
 MAX_INDEX_BYTES = 64 << 20
 """Maximum size of an object that only lists other objects, because parsing JSON takes many times its size in memory."""
@@ -59,7 +59,7 @@ def too_large(max_bytes: int) -> InvalidObjectError:
 
 def head_of(message: Message) -> bytes:
     """Serialise a message without its content."""
-    return bytes(_head(message).SerializeToString())
+    return bytes(head(message).SerializeToString())
 
 
 def parse_head(head: bytes) -> Message:

@@ -17,7 +17,7 @@ from flwr.serverapp import Grid
 from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
-from fl.flower.wire.leftovers import _APPS
+from fl.flower.wire.leftovers import APPS
 from fl.flower.wire.retries import retry_cut_connections
 from fl.flower.wire.stopping import silence_revoked_token
 from fl.system.files import state_directory, storage_error
@@ -100,7 +100,7 @@ def intercept_output(
 
 
 def _apps_directory() -> Path:
-    return Path(os.environ.get("FLWR_HOME") or Path.home() / ".flwr") / _APPS
+    return Path(os.environ.get("FLWR_HOME") or Path.home() / ".flwr") / APPS
 
 
 def _install(content: bytes, *, skip_prompt: bool) -> None:

@@ -17,13 +17,13 @@ from fl.report.analysis.analysis_tables import (
     INTERCEPT,
     RATIO_COLUMNS,
     Row,
-    _built_in_rows,
-    _subgroup_rows,
+    built_in_rows,
     by_group,
     estimate,
     interval_heading,
     p_value,
     standard_rows,
+    subgroup_rows,
     time_text,
 )
 from fl.report.analysis.labels import Names
@@ -126,20 +126,20 @@ class SurvivalPlot:
 def forest(found: Row) -> RowPlot | None:
     """Lay out the terms other than the intercept: ratios on a logarithmic axis, and other coefficients on a linear."""
     rows = [row for row in standard_rows(found, "coefficients") if row["term"] != INTERCEPT]
-    counts = {row["term"]: row for row in _built_in_rows(found, "levels")}
+    counts = {row["term"]: row for row in built_in_rows(found, "levels")}
     shown = [{**counts.get(row["term"], {}), **row} for row in rows if row["term"] not in found.get("basis_terms", ())]
     note = "The terms of splines and polynomials are only in the table." * (len(shown) < len(rows))
     return _forest(found, shown, "Variable", "p", note=note)
 
 
-def _row_plots(found: Row) -> dict[str, RowPlot]:
+def row_plots(found: Row) -> dict[str, RowPlot]:
     """Lay out all figures with rows: the main one under the empty name, and the others under that of their table."""
     plots = {"": forest(found) or importance(found)}
     for name, first, last in (("subgroups", "Subgroup", "p for interaction"), ("site_estimates", "Site", "p")):
-        rows = [row for row in _built_in_rows(found, name) if row.get("note") != "reference"]
+        rows = [row for row in built_in_rows(found, name) if row.get("note") != "reference"]
         subject = rows[0]["term"] if len({row["term"] for row in rows}) == 1 else ""
         if name == "subgroups":
-            rows = _subgroup_rows(found)
+            rows = subgroup_rows(found)
         else:
             rows = [{**row, "term": row["site"] + f", {row['term']}" * (not subject)} for row in rows]
         note = "Counts include all levels of the treatment." * (name == "subgroups" and not subject)
@@ -193,7 +193,7 @@ def _forest(
         title=title,
         summary=f"Forest plot of {formatting.plural(len(rows), 'term')}: {title}. The table has the values.",
         rows=tuple(drawn),
-        ticks=_log_ticks(x) if is_log else _linear_ticks(x),
+        ticks=_log_ticks(x) if is_log else linear_ticks(x),
         reference=x(0),
         note=" ".join([*notes, note]).strip(),
         headings=(first, "Events/n" if "events" in keys else "n" * len(keys), last * any(row.p for row in drawn)),
@@ -216,7 +216,7 @@ def importance(found: Row) -> RowPlot | None:
         title="Importance (share of the total gain)",
         summary=f"Bar chart of importance. The largest share is {bars[0].text}, for {bars[0].label}.",
         rows=tuple(bars),
-        ticks=tuple(Tick(tick.at, f"{tick.label} %") for tick in _linear_ticks(x)),
+        ticks=tuple(Tick(tick.at, f"{tick.label} %") for tick in linear_ticks(x)),
         note=f"The {MAX_BARS} most important of {len(rows):,} columns." if len(rows) > MAX_BARS else "",
     )
 
@@ -235,7 +235,7 @@ def survival(found: Row) -> list[SurvivalPlot]:
     """Lay out the survival curves as steps with bands, or as points with intervals if times are merged into periods."""
     parts = survival_groups(found)
     end = max((rows[-1]["time"] for groups in parts for rows in groups.values()), default=0)
-    end = max([end, *(row["time"] for row in _built_in_rows(found, "survival_at"))])
+    end = max([end, *(row["time"] for row in built_in_rows(found, "survival_at"))])
     plots = [_survival_plot(found, groups, end if end > 0 else 1) for groups in parts]
     if plots and (total := len(by_group(found["tables"]["survival"]))) > MAX_GROUPS:
         note = f"The first {MAX_GROUPS} of {total:,} groups are drawn. {plots[-1].chart.note}"
@@ -248,11 +248,11 @@ def _is_merged(found: Row) -> bool:
     return any(has_tag(str(note), Tag.MERGED_TIMES) for note in found["notes"])
 
 
-def _has_points(found: Row, groups: dict[str, list[Row]]) -> bool:
+def is_drawn_as_points(found: Row, groups: dict[str, list[Row]]) -> bool:
     return _is_merged(found) and max(map(len, groups.values())) <= _MAX_POINTS
 
 
-def _outline(found: Row, rows: Sequence[Row], key: str) -> list[tuple[float, float]]:
+def curve_corners(found: Row, rows: Sequence[Row], key: str) -> list[tuple[float, float]]:
     """Return the corners of a curve that starts at 1: steps, or straight lines if times are merged."""
     corners, is_merged = [(0.0, 1.0)], _is_merged(found)
     for row in rows:
@@ -274,11 +274,11 @@ def _period_ends(rows: Sequence[Row], end: float) -> list[Row]:
 def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> SurvivalPlot:
     x = _time_axis(end)
     y = Axis(0, 1, charts.HEIGHT - charts.BOTTOM, charts.TOP)
-    exact = {(row["group"], row["time"]): row["at_risk"] for row in _built_in_rows(found, "survival_at")}
+    exact = {(row["group"], row["time"]): row["at_risk"] for row in built_in_rows(found, "survival_at")}
     times = [0.0] if exact else _round_values(0, end, density=1.5)
     for time in sorted({time for _, time in exact} | ({end} if exact else set())):
         times += [time] * (time - times[-1] >= end / 13)  # closer numbers would overlap
-    has_points, names = _has_points(found, groups), Names(found)
+    has_points, names = is_drawn_as_points(found, groups), Names(found)
     everything = sorted((row for rows in groups.values() for row in rows), key=lambda row: row["time"])
     columns = [row["time"] for row in _thin(everything, x, 4 * RESOLUTION)]
     is_merged = _is_merged(found)
@@ -311,7 +311,7 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
     notes += ["≤ gives an earlier number at risk."] * any("≤" in text for _, _, row in at_risk for text in row)
     if found["summary"].get("late_entries") and not exact:
         notes.append("With entry times, the numbers at risk need task.times.")
-    tests = [p_value(row["p_value"]) for row in _built_in_rows(found, "tests")[:1] if row["p_value"] is not None]
+    tests = [p_value(row["p_value"]) for row in built_in_rows(found, "tests")[:1] if row["p_value"] is not None]
     test = "".join(f"Log-rank p {p[0]} {p[1:]}" if p[0] in "<>" else f"Log-rank p = {p}" for p in tests)
     chart = Chart(
         title=title,
@@ -329,7 +329,8 @@ def _survival_plot(found: Row, groups: dict[str, list[Row]], end: float) -> Surv
 def _as_steps(found: Row, key: str, rows: Sequence[Row], x: Axis, y: Axis) -> list[Shape]:
     """Return a curve, followed by its band if it has one."""
     curve, upper, lower = (
-        [(x(time), y(value)) for time, value in _outline(found, rows, side)] for side in ("survival", "upper", "lower")
+        [(x(time), y(value)) for time, value in curve_corners(found, rows, side)]
+        for side in ("survival", "upper", "lower")
     )
     line, outline = Shape("line", key, _path(curve)), [*upper, *reversed(lower)]
     return [line, Shape("band", key, _path(outline) + "z")] if any(row["lower"] is not None for row in rows) else [line]
@@ -398,7 +399,7 @@ def _round_values(low: float, high: float, density: float = 1.0) -> list[float]:
     return [i * step for i in range(math.ceil(low / step), math.floor(high / step + 1e-9) + 1)]
 
 
-def _linear_ticks(x: Axis) -> tuple[Tick, ...]:
+def linear_ticks(x: Axis) -> tuple[Tick, ...]:
     return tuple(Tick(x(value), f"{value:g}") for value in _round_values(x.low, x.high))
 
 

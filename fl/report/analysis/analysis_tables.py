@@ -91,15 +91,15 @@ def standard_rows(found: Row, name: str) -> Sequence[Row]:
     return rows
 
 
-def _built_in_rows(found: Row, name: str) -> Sequence[Row]:
+def built_in_rows(found: Row, name: str) -> Sequence[Row]:
     """Return the rows of a table, unless a custom analysis made it, whose tables may have any columns."""
     rows: Sequence[Row] = found["tables"].get(name, ())
     return () if ":" in found.get("task", {}).get("name", ":") else rows
 
 
-def _subgroup_rows(found: Row) -> list[Row]:
+def subgroup_rows(found: Row) -> list[Row]:
     """Return the estimates in subgroups, with a heading above the levels of each column, which has the p-value."""
-    rows = [row for row in _built_in_rows(found, "subgroups") if row.get("note") != "reference"]
+    rows = [row for row in built_in_rows(found, "subgroups") if row.get("note") != "reference"]
     has_terms, lines = len({row["term"] for row in rows}) > 1, list[Row]()
     for (term, column), grouped in itertools.groupby(rows, key=lambda row: (row["term"], row["subgroup"])):
         own, indent = list(grouped), table_one.INDENT * has_terms
@@ -124,7 +124,7 @@ def significant(value: float | None, spread: float | None = None, digits: int = 
     if not value or not math.isfinite(value):
         return f"{value + 0.0:g}"
     if spread and math.isfinite(spread):
-        digits = min(max(digits, data._exponent(value) - data._exponent(spread) + 2), MAX_DIGITS)
+        digits = min(max(digits, data.decimal_exponent(value) - data.decimal_exponent(spread) + 2), MAX_DIGITS)
     scientific = f"{value:.{digits - 1}e}"
     exponent = int(scientific.partition("e")[2])
     return f"{value:.{max(0, digits - 1 - exponent)}f}" if -4 <= exponent < max(6, digits) else scientific
@@ -199,7 +199,7 @@ def tables(found: Row, max_rows: int = MAX_HTML_ROWS) -> list[console.Table]:
     for name, rows in found["tables"].items():
         if not rows:
             continue
-        if name in _WHOLE and _built_in_rows(found, name):
+        if name in _WHOLE and built_in_rows(found, name):
             if layout := _WHOLE[name]:
                 formatted.append(dataclasses.replace(layout(found, rows), name=name))
             continue
@@ -247,11 +247,11 @@ def notes(found: Row) -> list[str]:
     lines = [str(note) for note in found["notes"]]
     lines += [f"Test {note}." for note in result.undefined_notes({"models": [found.get("evaluation") or {}]})]
     if evaluation := found.get("evaluation"):
-        lines += [f"{note}." for note in result._margin_notes({"models": [evaluation]})]
+        lines += [f"{note}." for note in result.margin_notes({"models": [evaluation]})]
     if "name" in found:  # the study has the other notes
         return lines
     sums = counted(found["sums"], "sum")
-    if found["secure"] and any(_built_in_rows(part, "site_estimates") for part in labels.parts(found).values()):
+    if found["secure"] and any(built_in_rows(part, "site_estimates") for part in labels.parts(found).values()):
         lines.append(f"Computed from {sums} with secure aggregation, but estimates by site reveal a site's own sums.")
     elif found["secure"]:
         lines.append(f"Computed from {sums} with secure aggregation: the centre saw only totals over all sites.")
@@ -413,7 +413,7 @@ def _subgroups(found: Row, rows: Sequence[Row]) -> console.Table:
     first = "subgroup" + f" ({rows[0]['term']})" * (len({row["term"] for row in rows}) == 1)
     headings = [first, "rows", "events", found["ratio"] or "coef", interval_heading(found), "p for interaction"]
     has_events, cells = any(row.get("events") is not None for row in rows), []
-    for row in _subgroup_rows(found):
+    for row in subgroup_rows(found):
         texts = [_count(row.get("rows")), _count(row.get("events")) * has_events]
         texts += estimate(row, as_ratio=bool(found["ratio"]))
         cells.append([row["term"], *([""] * 4 if "is_heading" in row else texts), row["p"]])

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fl.metrics.estimates import Baseline, Evidence, LocalComparison
 from fl.report import diagnostics, formatting
-from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, _linear_ticks
+from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, linear_ticks
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.evidence import tables
 from fl.report.render import charts, figures
@@ -44,7 +44,7 @@ def curves(evidence: Evidence) -> list[charts.Chart]:
     )
     note = f"Sensitivity by false positive rate, from the pooled score histograms of {evidence.curve_rows:,} rows."
     shapes = tuple(dataclasses.replace(shape, dots=()) for shape in roc.shapes)
-    calibration = diagnostics._chart("sites", evidence.calibration_curve)
+    calibration = diagnostics.chart("sites", evidence.calibration_curve)
     return [dataclasses.replace(roc, note=note, shapes=shapes), *filter(None, [calibration])]
 
 
@@ -80,7 +80,7 @@ def forest(
         title=title,
         summary=f"Forest plot: {title}. " + "; ".join(f"{label}: {_text(it)}" for label, it in rows[:10]),
         rows=tuple(_row(label, comparison, x) for label, comparison in rows),
-        ticks=_linear_ticks(x),
+        ticks=linear_ticks(x),
         reference=x(0),
         note=note,
         headings=(heading, "Federated / local", "p"),
@@ -134,7 +134,7 @@ def drawings(evidence: Evidence) -> Mapping[str, tuple[str, Callable[[Figure, bo
 
 
 def _draw_forest(plot: RowPlot, figure: Figure, has_title: bool) -> None:
-    figures._row_plot(figure, plot, top=0.35 if has_title else 0.05)
+    figures.row_plot(figure, plot, top=0.35 if has_title else 0.05)
 
 
 def _draw_roc(evidence: Evidence, figure: Figure, _has_title: bool) -> None:

@@ -28,15 +28,15 @@ DASHES: Any = ("-", (0, (4, 1.2)), (0, (1, 1)), "-.", (0, (8, 1.5)), (0, (3, 1, 
 
 def names(found: Row) -> list[str]:
     """Return the names of an analysis's figures. That of the main one is empty."""
-    return list(analysis_charts._row_plots(found)) or [""] * bool(analysis_charts.survival_groups(found))
+    return list(analysis_charts.row_plots(found)) or [""] * bool(analysis_charts.survival_groups(found))
 
 
 def draw(found: Row, name: str, kind: Format) -> bytes:
     """Return a figure of a labelled analysis."""
 
     def fill(figure: Figure, has_title: bool) -> None:
-        if plot := analysis_charts._row_plots(found).get(name):
-            _row_plot(figure, plot, top=0.35 if has_title else 0.05)
+        if plot := analysis_charts.row_plots(found).get(name):
+            row_plot(figure, plot, top=0.35 if has_title else 0.05)
         else:
             _survival(figure, found)
 
@@ -59,7 +59,7 @@ def shorten(text: str, limit: int) -> str:
     return printable(text, limit) + "…" * (len(text) > limit)
 
 
-def _row_plot(figure: Figure, plot: analysis_charts.RowPlot, top: float) -> None:
+def row_plot(figure: Figure, plot: analysis_charts.RowPlot, top: float) -> None:
     """Draw columns of text on both sides of the plot. Long labels widen the figure."""
     rows, axes = plot.rows[:MAX_ROWS], figure.add_axes((0, 0, 1, 1))
     note = plot.note + f" The first {len(rows)} of {len(plot.rows)} terms are shown." * (len(rows) < len(plot.rows))
@@ -114,10 +114,10 @@ def _survival(figure: Figure, found: Row) -> None:
         lines, legend = [], [textwrap.fill(shorten(name, 48), 26) for name in groups]
         for y, (_, name, counts) in enumerate(plot.at_risk):
             (times, curve), (_, lower), (_, upper) = (
-                zip(*analysis_charts._outline(found, groups[name], key), strict=True)
+                zip(*analysis_charts.curve_corners(found, groups[name], key), strict=True)
                 for key in ("survival", "lower", "upper")
             )
-            if analysis_charts._has_points(found, groups):
+            if analysis_charts.is_drawn_as_points(found, groups):
                 lines += axes.plot(times, curve, "os^Dvx"[y] + "--", color=COLOURS[y], lw=0.8, ms=3.5)
                 axes.vlines(times, lower, upper, color=COLOURS[y], alpha=0.45, linewidth=1)
             else:

@@ -30,7 +30,7 @@ ANALYSIS_SETTINGS = ("run", "task", "analysis", "labels", "holdout", "round", "s
 def render(facts: Facts) -> str:
     """Return the page, which is at most a few MB for any number of rounds and sites."""
     kind = facts.kind
-    return _render(
+    return render_template(
         RESULT_FORMATS[kind].template if kind.has_result else "page.html",
         more_style=data.STYLE if kind.is_query else "",
         facts=facts,
@@ -53,7 +53,7 @@ def _training_variables(facts: Facts) -> dict[str, Any]:
         "progress": formatting.progress(facts.run.rounds_committed, facts.run.rounds_planned),
         "tiles": view.tiles(facts),
         "curves": view.curves(facts),
-        "panels": diagnostics.panels(facts.summary._other_tables(), facts.config),
+        "panels": diagnostics.panels(facts.summary.other_tables(), facts.config),
         "round_charts": view.round_charts(facts),
         "sites": [(site, view.strip(site, facts.rounds)) for site in sites],
         "site_metrics": view.site_metrics(sites),
@@ -94,9 +94,9 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
     return environment
 
 
-def _render(name: str, package: str = "fl.report", /, more_style: str = "", **variables: Any) -> str:
+def render_template(name: str, package: str = "fl.report", /, more_style: str = "", **variables: Any) -> str:
     """Render a page. Another package's ``page.css`` follows that of this one."""
-    shared = templates._page_variables(more_style if package == "fl.report" else asset("page.css", package))
+    shared = templates.page_variables(more_style if package == "fl.report" else asset("page.css", package))
     return _template(name, package).render(shared, **variables).lstrip()  # the macro definitions leave blank lines
 
 

@@ -52,7 +52,7 @@ def asset(name: str, package: str = "fl.report") -> str:
     return (resources.files(package) / name).read_text(encoding="utf-8")
 
 
-def _page_variables(more_style: str = "", *, has_script: bool = True) -> dict[str, object]:
+def page_variables(more_style: str = "", *, has_script: bool = True) -> dict[str, object]:
     """Return the arguments of the macros ``head`` and ``foot``. ``more_style`` must be packaged text, not run data."""
     script, style = asset("page.js") if has_script else "", asset("page.css") + more_style
     return {

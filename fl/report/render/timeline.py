@@ -98,7 +98,7 @@ def timelines(facts: Facts) -> list[Timeline]:
 
 def timeline(entry: Round) -> Timeline:
     """Build the timeline of one round."""
-    axis = _Axis(entry.opened_s, entry.ended_s)
+    axis = Axis(entry.opened_s, entry.ended_s)
     duration = formatting.seconds(axis.span_s)
     lanes = [_lane(entry, site, list(answers), axis) for site, answers in groupby(entry.answers, lambda a: a.site)]
     if len(lanes) > MAX_LANES_PER_ROUND:
@@ -122,7 +122,7 @@ def timeline(entry: Round) -> Timeline:
     )
 
 
-class _Axis:
+class Axis:
     """Maps run time in seconds to the units of a round's axis."""
 
     def __init__(self, start_s: float, stop_s: float) -> None:
@@ -135,7 +135,7 @@ class _Axis:
         return Bar(key, round(min(at, SCALE - width), 1), round(width, 1))
 
 
-def _server(entry: Round, axis: _Axis) -> Iterator[Bar]:
+def _server(entry: Round, axis: Axis) -> Iterator[Bar]:
     for attempt in entry.attempts:
         closed_s = entry.ended_s if attempt.closed_s is None else attempt.closed_s
         yield axis.bar("waiting" if attempt.abandoned else "training", attempt.opened_s, closed_s)
@@ -166,7 +166,7 @@ def _attempts(entry: Round) -> Iterator[str]:
         yield f"{number}{asked}; {end}"
 
 
-def _lane(entry: Round, site: str, answers: Sequence[Answer], axis: _Axis) -> Lane:
+def _lane(entry: Round, site: str, answers: Sequence[Answer], axis: Axis) -> Lane:
     good = {answer.phase: answer for answer in answers if answer.outcome == "answered"}
     places: dict[Place, str] = {"training": "train", "sites": "evaluate"}
     return Lane(
@@ -181,7 +181,7 @@ def _lane(entry: Round, site: str, answers: Sequence[Answer], axis: _Axis) -> La
     )
 
 
-def _bar(entry: Round, answer: Answer, axis: _Axis) -> Bar:
+def _bar(entry: Round, answer: Answer, axis: Axis) -> Bar:
     is_training = answer.phase == "train"
     stop_s = answer.came_s
     if stop_s is None and is_training:

@@ -32,7 +32,7 @@ def check_listed(config: RunConfig) -> None:
     fix = "select more sites with round.sites, the labels or the dataset"
     check(config, num_listed, fix)
     waits_as_a_round = config.kind.has_rounds or bool(config.measure and config.measure.wait_for_sites)
-    needed = config.round._min_sites(num_listed)
+    needed = config.round.min_sites(num_listed)
     if waits_as_a_round and needed > num_listed:
         key = "round.min_online" if config.round.min_online > num_listed else "round.quorum"
         raise ConfigError(

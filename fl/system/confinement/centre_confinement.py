@@ -204,7 +204,7 @@ def exit_error(status: int) -> ProcessError:
     return ProcessError(f"the confined process {ending}")
 
 
-def _create_link(target: str, scratch: Path, directory: Path) -> str | None:
+def create_link(target: str, scratch: Path, directory: Path) -> str | None:
     """Create a symbolic link for a confined process to move into place, and return its path; ``None`` if refused.
 
     A target only descends, from the link or from one of the process's two directories. No chain of such links leads
@@ -269,7 +269,7 @@ def _confine(readable: Sequence[str], abi: int) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
     _lower_limit(resource.RLIMIT_NOFILE, _MAX_OPEN_FILES, _MAX_OPEN_FILES)
     kernel.forbid_new_privileges()
-    # The right to make links only lets the process move those of ``_create_link``, because seccomp refuses ``symlink``.
+    # The right to make links only lets the process move those of ``create_link``, because seccomp refuses ``symlink``.
     writable = (os.devnull, os.environ["HOME"], ".")
     _restrict_files(dict.fromkeys(readable, kernel.READ) | dict.fromkeys(writable, kernel.WRITE), abi)
     kernel.drop_capabilities()

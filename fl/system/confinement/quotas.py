@@ -67,7 +67,7 @@ def exceeds(directories: Sequence[Path], *, max_bytes: int, max_entries: int) ->
     return False
 
 
-def _trim(directory: Path, *, max_bytes: int, max_entries: int, max_depth: int = MAX_DEPTH) -> None:
+def trim(directory: Path, *, max_bytes: int, max_entries: int, max_depth: int = MAX_DEPTH) -> None:
     """Keep the oldest files that fit the limits of ``exceeds``, and their directories. The process must have ended."""
     folders: dict[Path, int] = {}
     files = []

@@ -21,7 +21,7 @@ class _Receiver:
     percent: int | None = None
 
 
-_receivers: list[_Receiver] = []  # not a context variable, because a task may report from any thread
+receivers: list[_Receiver] = []  # not a context variable, because a task may report from any thread
 
 
 def report_progress(fraction: float) -> None:
@@ -49,7 +49,7 @@ def report_progress(fraction: float) -> None:
         problem = "fl.report_progress needs a number from 0 to 1"
         hint = "pass the steps done divided by all steps"
         raise TaskError(f"{problem}, but got {fraction!r:.60}", hint=hint, public=f"{problem}; {hint}")
-    for receiver in _receivers:
+    for receiver in receivers:
         percent = int(100 * (receiver.start + receiver.width * value + ROUNDING_ERROR))
         if percent != receiver.percent:
             receiver.percent = percent
@@ -59,11 +59,11 @@ def report_progress(fraction: float) -> None:
 @contextlib.contextmanager
 def sent_to(send: Callable[[int], None]) -> Iterator[None]:
     """Call ``send`` with each new percentage that is reported during the block."""
-    _receivers.append(_Receiver(send))
+    receivers.append(_Receiver(send))
     try:
         yield
     finally:
-        _receivers.pop()
+        receivers.pop()
 
 
 @contextlib.contextmanager
@@ -77,6 +77,6 @@ def part(start: float, stop: float) -> Iterator[None]:
 
 
 def _set_part(start: float, stop: float) -> None:
-    for receiver in _receivers:
+    for receiver in receivers:
         receiver.start = start
         receiver.width = stop - start

@@ -17,7 +17,7 @@ from fl.causes import Cause
 from fl.errors import BusyError, ConfigError, StorageError
 from fl.system.handles import open_descriptor
 
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 def check_exists(*paths: Path | None) -> None:
@@ -97,8 +97,8 @@ def storage_error(path: Path, err: OSError) -> StorageError:
         left = ""
     return StorageError(
         f"cannot write {path}: {err.strerror or err}{left}",
-        hint="free some disk space, then continue a run with fl run resume" if err.errno in _DISK_FULL_ERRNOS else None,
-        public="a disk is full or is not writable" if err.errno in _DISK_FULL_ERRNOS else None,
+        hint="free some disk space, then continue a run with fl run resume" if err.errno in DISK_FULL_ERRNOS else None,
+        public="a disk is full or is not writable" if err.errno in DISK_FULL_ERRNOS else None,
         cause=Cause.UNWRITABLE,
     )
 
@@ -209,7 +209,7 @@ def _is_at(fd: int, path: Path) -> bool:
         return False
 
 
-def _convert_paths(instance: object, *fields: str) -> None:
+def convert_paths(instance: object, *fields: str) -> None:
     """Replace text with a ``Path`` in these fields of a frozen dataclass."""
     for field in fields:
         if isinstance(value := getattr(instance, field), str):

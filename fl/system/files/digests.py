@@ -54,7 +54,7 @@ class Crc32:
 DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32": Crc32, "blake3": Blake3}
 
 
-def _content_digest(content: bytes | memoryview, algorithm: Algorithm) -> str:
+def content_digest(content: bytes | memoryview, algorithm: Algorithm) -> str:
     """Return the digest of bytes in memory."""
     digest = DIGESTS[algorithm]()
     digest.update(memoryview(content))
@@ -110,10 +110,10 @@ def file_digest(path: Path, algorithm: Algorithm = "sha256") -> str:
     Raises:
         JournalError: If it cannot be read.
     """
-    return _file_digests(path, [algorithm])[0]
+    return file_digests(path, [algorithm])[0]
 
 
-def _file_digests(path: Path, algorithms: Sequence[Algorithm]) -> list[str]:
+def file_digests(path: Path, algorithms: Sequence[Algorithm]) -> list[str]:
     """Return several digests of the same bytes; raises ``JournalError``."""
     digests = [DIGESTS[algorithm]() for algorithm in algorithms]
     buffer = memoryview(bytearray(READ_BACK_BYTES))

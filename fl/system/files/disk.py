@@ -15,7 +15,7 @@ _FULL_BYTES = 1024**2
 """With less free space than this, a disk counts as full: a step of a run cannot expect to write its files."""
 
 
-def _is_full(path: Path) -> bool:
+def is_full(path: Path) -> bool:
     """Return whether the file system of a path has run out of space or of inodes; false if the path is missing."""
     try:
         status = os.statvfs(path)

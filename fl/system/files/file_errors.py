@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from fl.errors import ConfigError, FLError
-from fl.system.files import _DISK_FULL_ERRNOS, storage_error
+from fl.system.files import DISK_FULL_ERRNOS, storage_error
 
 
 def lacks_space(err: BaseException | None) -> bool:
     """Return whether an error, or one that caused it, is a full disk or an exceeded quota."""
     while err is not None:
-        if isinstance(err, OSError) and err.errno in _DISK_FULL_ERRNOS:
+        if isinstance(err, OSError) and err.errno in DISK_FULL_ERRNOS:
             return True
         err = err.__cause__
     return False

@@ -128,7 +128,7 @@ def _has_kernels(index: int) -> bool:
 
 def _call_in_fork(function: Callable[[], T]) -> T | None:
     """Return a function's result; ``None`` if it fails or hangs, or if this process cannot fork."""
-    if not portable._can_fork_workers():
+    if not portable.can_fork_workers():
         return None
     reader, writer = multiprocessing.Pipe(duplex=False)
     with reader, writer, contextlib.suppress(OSError, EOFError):
@@ -136,7 +136,7 @@ def _call_in_fork(function: Callable[[], T]) -> T | None:
             pid = forks.fork()
         if pid == 0:
             try:
-                portable._die_with_parent()
+                portable.die_with_parent()
                 warnings.simplefilter("ignore")
                 writer.send(function())
             finally:

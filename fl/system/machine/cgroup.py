@@ -34,7 +34,7 @@ UNLIMITED_BYTES = 1 << 60
 def read_counters(path: Path) -> dict[str, int]:
     """Parse lines such as ``anon 4096`` or ``RssFile: 4 kB``, with sizes in bytes. A missing file has none."""
     counters = {}
-    for line in _read(path).splitlines():
+    for line in read(path).splitlines():
         words = line.split()
         if len(words) > 1 and words[1].isdecimal():
             unit = 1024 if words[-1] == "kB" else 1
@@ -45,13 +45,13 @@ def read_counters(path: Path) -> dict[str, int]:
 def directories(controller: str) -> list[Path]:
     """Return this process's cgroup for a controller, followed by its visible ancestors."""
     paths = {}
-    for line in _read(MEMBERSHIP).splitlines():
+    for line in read(MEMBERSHIP).splitlines():
         _, controllers, path = line.split(":", 2)
         paths.update(dict.fromkeys(controllers.split(","), path.lstrip("/")))
     hierarchy = controller if controller in paths else ""
     root = MOUNT / hierarchy
     own = root / paths.get(hierarchy, "")
-    if ".." in own.parts or not _read(own / "cgroup.procs"):
+    if ".." in own.parts or not read(own / "cgroup.procs"):
         return [root]  # a container sees its own cgroup at the mount point, whatever path /proc shows
     return [directory for directory in (own, *own.parents) if directory.is_relative_to(root)]
 
@@ -60,10 +60,10 @@ def cpu_limit() -> int | None:
     """Return the CPU quota in cores, rounded up; ``None`` without a quota."""
     limits = []
     for directory in directories("cpu"):
-        quota_us, _, period_us = _read(directory / "cpu.max").partition(" ")
+        quota_us, _, period_us = read(directory / "cpu.max").partition(" ")
         if not quota_us:
-            quota_us = _read(directory / "cpu.cfs_quota_us")
-            period_us = _read(directory / "cpu.cfs_period_us")
+            quota_us = read(directory / "cpu.cfs_quota_us")
+            period_us = read(directory / "cpu.cfs_period_us")
         if quota_us.isdecimal() and period_us.isdecimal():
             limits.append(math.ceil(int(quota_us) / int(period_us)))
     return min(limits, default=None)
@@ -102,12 +102,12 @@ class MemoryLimit:
         return self.max_bytes - used_bytes + self._free_swap_bytes()
 
     def _free_swap_bytes(self) -> int:
-        swap_max = _read(self.directory / "memory.swap.max")
-        if swap_max == "0" or _read(self.directory / "memory.swappiness") == "0":
+        swap_max = read(self.directory / "memory.swap.max")
+        if swap_max == "0" or read(self.directory / "memory.swappiness") == "0":
             return 0
         free_bytes = read_counters(MEMINFO).get("SwapFree", 0)
         if swap_max.isdecimal():
-            swapped_bytes = int(_read(self.directory / "memory.swap.current") or 0)
+            swapped_bytes = int(read(self.directory / "memory.swap.current") or 0)
             free_bytes = min(free_bytes, int(swap_max) - swapped_bytes)
         return free_bytes
 
@@ -116,7 +116,7 @@ def memory_limit() -> MemoryLimit | None:
     """Return the lowest memory limit that applies to this process; ``None`` without one."""
     limits = []
     for directory in directories("memory"):
-        text = _read(directory / "memory.max") or _read(directory / "memory.limit_in_bytes")
+        text = read(directory / "memory.max") or read(directory / "memory.limit_in_bytes")
         if text.isdecimal() and int(text) < UNLIMITED_BYTES:
             limits.append(MemoryLimit(directory, int(text)))
     return min(limits, key=lambda limit: limit.max_bytes, default=None)
@@ -163,7 +163,7 @@ class MemoryGuard:
                 return
 
 
-def _read(path: Path) -> str:
+def read(path: Path) -> str:
     with contextlib.suppress(OSError):
         return path.read_text(errors="replace").strip()
     return ""

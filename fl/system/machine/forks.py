@@ -49,7 +49,7 @@ def obstacle() -> str:
 
 def library_threads() -> list[str]:
     """Return the sorted names of the threads that libraries have started and named."""
-    inherited_name = cgroup._read(portable._process_directory() / "comm")
+    inherited_name = cgroup.read(portable.process_directory() / "comm")
     python_names = {thread.name[:15].strip() for thread in threading.enumerate()}  # the kernel has them since 3.14
     names = set(portable.thread_names()) - python_names - {inherited_name}
     return sorted(name for name in names if not name.startswith(HARMLESS_THREADS))
@@ -100,16 +100,16 @@ class DeadlockWatch:
 
 def wait_channel(pid: int) -> str:
     """Return the kernel's function in which a process's main thread sleeps; empty or ``0`` if that is unknown."""
-    return cgroup._read(portable._process_directory(pid) / "wchan")
+    return cgroup.read(portable.process_directory(pid) / "wchan")
 
 
 def children(pid: int) -> list[int]:
     """Return the processes that any thread of a process has started."""
     pids: list[int] = []
-    threads = portable._process_directory(pid) / "task"
+    threads = portable.process_directory(pid) / "task"
     with contextlib.suppress(OSError):
         for thread in os.listdir(threads):
-            pids += map(int, cgroup._read(Path(threads, thread, "children")).split())
+            pids += map(int, cgroup.read(Path(threads, thread, "children")).split())
     return pids
 
 
@@ -128,4 +128,4 @@ def _cpu_ticks(pid: int) -> int:
 
 def _stat(pid: int) -> list[str]:
     """Return the fields of proc_pid_stat(5), from the third."""
-    return cgroup._read(portable._process_directory(pid) / "stat").rpartition(")")[2].split()
+    return cgroup.read(portable.process_directory(pid) / "stat").rpartition(")")[2].split()

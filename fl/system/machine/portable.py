@@ -104,27 +104,27 @@ def glibc_function(name: str) -> Callable[..., int] | None:
     return found
 
 
-def _descriptor_path(descriptor: int) -> str:
+def descriptor_path(descriptor: int) -> str:
     """Return a path that opens a descriptor's file again, even if the file has no name."""
     return f"{'/proc/self' if sys.platform == 'linux' else '/dev'}/fd/{descriptor}"
 
 
-def _can_fork_workers() -> bool:
+def can_fork_workers() -> bool:
     """Return whether this is Linux, which the next two functions need. macOS's libraries can crash in a fork."""
     return hasattr(os, "O_PATH")
 
 
-def _process_directory(pid: int | None = None) -> Path:
+def process_directory(pid: int | None = None) -> Path:
     """Return the kernel's directory for a process; by default for this one."""
     return Path("/proc", str(pid or "self"))
 
 
-def _open_unusable() -> int:
+def open_unusable() -> int:
     """Return a descriptor that fails every read and write."""
     return os.open(os.devnull, os.O_PATH)
 
 
-def _die_with_parent() -> None:
+def die_with_parent() -> None:
     """Have the kernel kill this process when its parent exits. Only Linux can."""
     if prctl := glibc_function("prctl"):
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

@@ -26,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 SOCKET_ENV_VAR = "FEDFLEET_FORK_SOCKET"
 MAX_REQUEST_BYTES = 1 << 20
-_MODULES_ENV_VAR = "FEDFLEET_FORK_MODULES"
+MODULES_ENV_VAR = "FEDFLEET_FORK_MODULES"
 """More modules to preload. As arguments they are in every fork's command line, where ``pkill -f`` matches them."""
 _GROUP_SIGNAL_S = 0.1
 """The time within which a SIGTERM for all processes of a group has reached each of them."""
@@ -175,6 +175,6 @@ def _run_server(modules: list[str]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        _run_server([*sys.argv[2:], *os.environ.get(_MODULES_ENV_VAR, "").split()])
+        _run_server([*sys.argv[2:], *os.environ.get(MODULES_ENV_VAR, "").split()])
     else:
         _run_proxy(sys.argv[2:])

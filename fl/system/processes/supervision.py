@@ -112,7 +112,7 @@ class Group(Closing):
         self.children: dict[str, Child] = {}
         self.on_hang: Callable[[Hang], None] = lambda hang: None
         """Called when a hung process has been killed."""
-        self._answers: dict[str, Answers] = {}
+        self.answers: dict[str, Answers] = {}
         self._polled_at = time.monotonic()
         self._grace_s = grace_s
         self._to_erase: list[Path] = []
@@ -170,7 +170,7 @@ class Group(Closing):
         """
         assert name not in self.children, f"two processes called {name}"
         if has_heartbeat or probe:
-            self._answers[name] = Answers(probe)
+            self.answers[name] = Answers(probe)
         process = self._spawn(name, argv, env, log)
         child = Child(name, argv, env, log, restart, process, time.monotonic())
         self.children[name] = child
@@ -202,7 +202,7 @@ class Group(Closing):
                 child.lives += 1
                 if not child.expected:
                     events.append(f"{child.name} was restarted")
-        if self._answers:
+        if self.answers:
             events += self._kill_hung(min(now - self._polled_at, _LONGEST_POLL_GAP_S))
         self._polled_at = now
         rotation = _rotation()
@@ -243,7 +243,7 @@ class Group(Closing):
     def stop(self, name: str, *, timeout_s: float = 5.0) -> None:
         """Stop one process permanently: SIGTERM, then SIGKILL after the timeout."""
         child = self.children.pop(name)
-        if answers := self._answers.pop(name, None):
+        if answers := self.answers.pop(name, None):
             answers.close()
         if child.process.poll() is None:
             child.process.terminate()
@@ -259,7 +259,7 @@ class Group(Closing):
         child.process.kill()
         child.process.wait()
         child.is_suspended, child.again_at = True, None
-        if answers := self._answers.get(name):
+        if answers := self.answers.get(name):
             answers.await_probe()
 
     def resume(self, name: str, *, stdin: int = subprocess.DEVNULL) -> None:
@@ -291,14 +291,14 @@ class Group(Closing):
             child.process.kill()  # does nothing, unless it left the group
             child.process.wait()
         self.children.clear()
-        for answers in self._answers.values():
+        for answers in self.answers.values():
             answers.close()
-        self._answers.clear()
+        self.answers.clear()
 
     def _kill_hung(self, passed_s: float) -> list[str]:
         """Kill the processes that do not answer. Their exits are then handled like any other."""
         hangs = []
-        for name, answers in self._answers.items():
+        for name, answers in self.answers.items():
             child = self.children[name]
             silent_s = answers.check(child.process.pid, passed_s) if child.is_running else None
             if silent_s is not None:
@@ -321,7 +321,7 @@ class Group(Closing):
     def _name_of(self, pid: int) -> str:
         """Name any process of the group, but not by its own title, which a task's code could set to a record."""
         children = {child.process.pid: child for child in self.children.values()}
-        for name, answers in self._answers.items():
+        for name, answers in self.answers.items():
             children |= dict.fromkeys(answers.pids, self.children[name])
         if pid in children:
             return children[pid].name
@@ -335,7 +335,7 @@ class Group(Closing):
     ) -> subprocess.Popen[bytes]:
         env = dict(env)
         env.pop(liveness.SOCKET_ENV_VAR, None)  # that of this process's own supervisor
-        if answers := self._answers.get(name):
+        if answers := self.answers.get(name):
             answers.begin()
             env.update(answers.environment)
         with open_descriptor(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as fd:

@@ -42,7 +42,7 @@ class Classifier(nn.Module):
 
     def __init__(self, folder: Path, classes: int, size: int, *, fine_tune: bool) -> None:
         super().__init__()
-        with hub._reading(folder):
+        with hub.reading(folder):
             config = json.loads((folder / "config.json").read_bytes())
             if "pretrained_cfg" in config:
                 backbone, features = _from_timm(folder, config, size)

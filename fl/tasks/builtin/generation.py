@@ -64,7 +64,7 @@ class ExampleEncoder:
         if self.is_chat:
             conversation = (Message("user", prompt), Message("assistant", example, is_target=True))
             return self._chat.encode(conversation, tools=tools)
-        start, end = lora._start_and_end(self.tokenizer)
+        start, end = lora.start_and_end(self.tokenizer)
         context = start + self._tokens(prompt)
         answer = self._tokens(example) + end
         return context + answer, [False] * len(context) + [True] * len(answer)

@@ -28,7 +28,7 @@ from fl.data.images.folders import ImageListing
 from fl.data.images.pixels import Window
 from fl.data.tables import BLANK, holdout_rows
 from fl.errors import ConfigError, TaskError
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 from fl.system.files.encodings import check_encoding
 from fl.system.installation.extras import require
 from fl.system.text import counted
@@ -154,7 +154,7 @@ class Images(Task):
         if self._base and type(self).is_shared is Task.is_shared:
             # Not a method of the class, because a task that assigns roles cannot be vectorised.
             object.__setattr__(self, "is_shared", self._is_trained)
-        _convert_paths(self, "path", "centre")
+        convert_paths(self, "path", "centre")
         check_bounds(self, "task.")
         check_encoding("task.encoding", built_in_option(self, "encoding"))
         if self.width % 8:
@@ -275,7 +275,7 @@ class Images(Task):
         """Also confine ``task.base``, and ``task.path``, from which ``model`` would read the classes."""
         site.check_source()
         if self._base:
-            hub._check_declared(self._base, site, is_uploaded=bool(self.fine_tune))
+            hub.check_declared(self._base, site, is_uploaded=bool(self.fine_tune))
         if site.access.is_confined and not self.classes:
             raise TaskError(
                 "task.classes is not set, and the site's policy does not allow reading them from task.path",

@@ -184,7 +184,7 @@ def tokenizer(folder: Path) -> Any:
     Raises:
         TaskError: If there is none.
     """
-    with hub._reading(folder):
+    with hub.reading(folder):
         found = AutoTokenizer.from_pretrained(folder, **_LOCAL)
     if len(found) <= len(found.all_special_ids):  # transformers' stub for missing files
         raise TaskError(f"task.base: {folder} has no tokenizer", hint="put its tokenizer.json there", public=True)
@@ -208,7 +208,7 @@ def tokenizer_json(words: Any) -> str:
 def tokens(folder: Path, texts: Sequence[str], max_tokens: int) -> Tensor:
     """Tokenise texts for classification, truncated to ``max_tokens``: int32, shape ``(N, max_tokens)``."""
     words, tokens_NT = tokenizer(folder), np.full((len(texts), max_tokens), IGNORE_INDEX, np.int32)
-    for row_T, found in zip(tokens_NT, _encoded(words, texts, max_tokens), strict=True):
+    for row_T, found in zip(tokens_NT, encoded(words, texts, max_tokens), strict=True):
         row_T[: len(found)] = found
     return torch.from_numpy(tokens_NT)
 
@@ -221,10 +221,10 @@ def continuations(folder: Path, prompts: Sequence[str], texts: Sequence[str], ma
     """
     words = tokenizer(folder)
     tokens_NT, targets_NT = np.full((2, len(texts), max_tokens), IGNORE_INDEX, np.int32)
-    start, end = _start_and_end(words)
-    prompt_tokens = _encoded(words, prompts, None, special=False)
+    start, end = start_and_end(words)
+    prompt_tokens = encoded(words, prompts, None, special=False)
     for row, (prompt, text) in enumerate(
-        zip(prompt_tokens, _encoded(words, texts, max_tokens, special=False), strict=True)
+        zip(prompt_tokens, encoded(words, texts, max_tokens, special=False), strict=True)
     ):
         max_prompt_tokens = max(max_tokens // 2, max_tokens - len(text) - len(end)) - len(start)
         context_tokens = [*start, *prompt[-max_prompt_tokens:]]
@@ -269,13 +269,13 @@ def _next(targets_NT: Tensor, longest: int) -> Tensor:
     return nn.functional.pad(targets_NT[:, 1:longest].long(), (0, 1), value=IGNORE_INDEX)
 
 
-def _start_and_end(words: Any) -> tuple[list[int], list[int]]:
+def start_and_end(words: Any) -> tuple[list[int], list[int]]:
     """Return the special tokens before a prompt and after its text."""
     start = [token for token in words("")["input_ids"][:1] if token == words.bos_token_id]
     return start, [] if words.eos_token_id is None else [words.eos_token_id]
 
 
-def _encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:
+def encoded(words: Any, texts: Sequence[str], most: int | None, *, special: bool = True) -> Iterator[list[int]]:
     for start in range(0, len(texts), _TOKENISER_BATCH):
         batch = list(texts[start : start + _TOKENISER_BATCH])
         options = {"truncation": most is not None, "max_length": most, "add_special_tokens": special}
@@ -288,7 +288,7 @@ def _pretrained(task: Options) -> tuple[Any, set[str]]:
     options: dict[str, Any] = {"dtype": getattr(torch, task.dtype), "use_safetensors": True, **_LOCAL}
     if task.classes:
         options |= {"num_labels": len(task.classes), "ignore_mismatched_sizes": True}
-    with hub._reading(task.base):
+    with hub.reading(task.base):
         base, loaded = kind.from_pretrained(task.base, output_loading_info=True, **options)
     if not task.classes and {module.is_causal for module in base.modules() if hasattr(module, "is_causal")} == {False}:
         raise TaskError(

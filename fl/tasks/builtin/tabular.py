@@ -19,14 +19,14 @@ from fl.arrays import F32, I64
 from fl.data import scaling, tables
 from fl.data.tables import holdout_rows
 from fl.errors import ConfigError, TaskError
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 from fl.system.installation.extras import require
 from fl.system.text import counted
 from fl.tasks import shards
 from fl.tasks.base import Site, weighted_cross_entropy
 from fl.tasks.builtin import row_filter, tabular_summary, tabular_survey
 from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
-from fl.tasks.builtin.tabular_split import _check_split_categories, split_rows
+from fl.tasks.builtin.tabular_split import check_split_categories, split_rows
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -61,10 +61,10 @@ class Tabular(TabularData):
     """
 
     def __post_init__(self) -> None:
-        _convert_paths(self, "path", "centre")
+        convert_paths(self, "path", "centre")
         super().__post_init__()
         if self.split_categories is not None:
-            _check_split_categories(self, self.split_categories)
+            check_split_categories(self, self.split_categories)
         if self.normalisation and not self.hidden:
             raise ConfigError("task.normalisation is set, but task.hidden has no layer", hint="hidden = [32]")
 

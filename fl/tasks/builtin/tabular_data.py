@@ -198,7 +198,7 @@ class TabularData(TableOptions):
             )
         table = holdout_rows.open_shared(self._reader(site), holdout, self.path)
         groups = None if not self.group or site.examples is not None else table.keys(self.group)
-        table._site_rows = rows = shards.partition(table.num_rows, site, groups=groups)
+        table.site_rows = rows = shards.partition(table.num_rows, site, groups=groups)
         return table, rows
 
     def _unnamed_patients(self, table: tables.Table, site: Site) -> patients.Patients | None:

@@ -53,7 +53,7 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
     return parts
 
 
-def _check_split_categories(task: TabularData, entries: Sequence[Mapping[str, Any]]) -> None:
+def check_split_categories(task: TabularData, entries: Sequence[Mapping[str, Any]]) -> None:
     """Allow at most two tables, because intersecting more would narrow the evaluation set down to single rows."""
     has_columns = all(entry.keys() == task.categories.keys() for entry in entries)
     has_lists = all(values and isinstance(values, list | tuple) for entry in entries for values in entry.values())

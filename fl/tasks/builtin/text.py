@@ -19,9 +19,9 @@ from fl.data.column_mapping import SiteTask
 from fl.data.conversations import Conversation, ConversationError
 from fl.data.holdout import DEFAULT, holdout_of
 from fl.data.tables import holdout_rows, patients
-from fl.data.texts import _read_cells, read_texts
+from fl.data.texts import read_cells, read_texts
 from fl.errors import ConfigError, TaskError
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 from fl.system.installation.extras import require
 from fl.system.text import counted
 from fl.tasks import hub, shards
@@ -140,7 +140,7 @@ class Text(Task):
         refuse_redefined_options(cls)
 
     def __post_init__(self) -> None:
-        _convert_paths(self, "base", "path", "centre")
+        convert_paths(self, "base", "path", "centre")
         check_bounds(self, "task.")
         if type(self) is Text:  # a subclass may read several columns itself
             unsupported.check_text_columns({"text": self.text, "target": self.target})
@@ -280,7 +280,7 @@ class Text(Task):
         """Also confine ``task.path``, and ``task.base``, whose weights the centre can fetch."""
         site.check_source()
         super().check_access(site)
-        hub._check_declared(self.base, site, is_uploaded=bool(self.keep_head))
+        hub.check_declared(self.base, site, is_uploaded=bool(self.keep_head))
 
     def labels(self, source: Path | None) -> I64:
         """Return the class of each text, or 0 for text generation."""
@@ -471,7 +471,7 @@ class Text(Task):
             targets = torch.from_numpy(table.codes(self.target, self.classes)[rows])
             inputs = lora.tokens(self.base, texts, self.max_tokens)
             if full := [texts[at] for at in np.flatnonzero(inputs[:, -1].numpy() >= 0)]:
-                for tokens in lora._encoded(lora.tokenizer(self.base), full, None):
+                for tokens in lora.encoded(lora.tokenizer(self.base), full, None):
                     truncation.add_text(len(tokens), self.max_tokens)
         else:
             joined = list(map(self.__join_prompt, prompts))
@@ -499,7 +499,7 @@ class Text(Task):
         if self.chat:
             fix = "store prompt and answer as JSON lists of messages, or set task.prompt_template if that is intended"
         for column, cells in columns.items():
-            num_conversations = sum(map(conversations._looks_like_messages, cells))
+            num_conversations = sum(map(conversations.looks_like_messages, cells))
             effect = "write their JSON, including the user's words" if column == self.text else "read their JSON"
             problem = f"column {column} holds conversations as text, so the model is trained to {effect}"
             if 2 * num_conversations > len(cells):
@@ -565,11 +565,11 @@ class Text(Task):
             truncation=truncation,
         )
         tools_column = self.tools_column
-        tools = _read_cells(table, tools_column, rows) if tools_column else [None] * len(rows)
+        tools = read_cells(table, tools_column, rows) if tools_column else [None] * len(rows)
         hint = chat.MODEL_HINT if chat.missing_support(tokenizer) else "correct the row, or use another chat template"
         for at in places:
             try:
-                encoded = encoder.encode(examples[at], prompts[at], conversations._tools(tools[at]))
+                encoded = encoder.encode(examples[at], prompts[at], conversations.tools(tools[at]))
                 if is_chat_N[at] or encoder.cuts_middle:
                     inputs[at], targets[at] = encoded
             except ConversationError as err:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
 
-class _Collated(tuple[Any, Any]):
+class Collated(tuple[Any, Any]):
     """A batch from a custom collate function. It is sliced by collating some of its examples again."""
 
     examples: list[Any]
@@ -73,10 +73,10 @@ def batches(
         allow_single: Whether a batch may have one example. If not, a last single example joins the previous batch.
     """
     index_batches = sample_indices(dataset, batch_size, shuffle=shuffle, at_most=at_most, allow_single=allow_single)
-    yield from _load_all(dataset, index_batches)
+    yield from load_all(dataset, index_batches)
 
 
-def _load_all(
+def load_all(
     dataset: Any, index_batches: Sequence[Tensor], generator: torch.Generator | None = None
 ) -> Generator[tuple[Any, Any]]:
     from torch.utils.data import DataLoader, TensorDataset
@@ -87,11 +87,14 @@ def _load_all(
     elif index_batches:
         lists = [indices.tolist() for indices in index_batches]
         yield from DataLoader(
-            dataset, batch_sampler=lists, collate_fn=lambda examples: _collate(examples, collate), generator=generator
+            dataset,
+            batch_sampler=lists,
+            collate_fn=lambda examples: collate_examples(examples, collate),
+            generator=generator,
         )
 
 
-def _timed(loader: Generator[tuple[Any, Any]]) -> Generator[tuple[Any, Any]]:
+def timed_batches(loader: Generator[tuple[Any, Any]]) -> Generator[tuple[Any, Any]]:
     """Count the wait for each batch in the request's times."""
     with contextlib.closing(loader):
         while True:
@@ -102,16 +105,16 @@ def _timed(loader: Generator[tuple[Any, Any]]) -> Generator[tuple[Any, Any]]:
             yield batch
 
 
-def _collate(examples: list[Any], collate: Callable[[list[Any]], Any] | None) -> tuple[Any, Any]:
+def collate_examples(examples: list[Any], collate: Callable[[list[Any]], Any] | None) -> tuple[Any, Any]:
     if collate:
         copies = [copy.copy(it) if isinstance(it, (dict, UserDict)) else it for it in examples]  # it may pop keys
-        batch = _Collated(structure.split(map_tensors(collate(copies), _as_tensor)))
+        batch = Collated(structure.split(map_tensors(collate(copies), as_tensor)))
         batch.examples, batch.collate = examples, collate
         return batch
     return structure.split(structure.stack(examples))
 
 
-def _as_tensor(value: Any) -> Any:
+def as_tensor(value: Any) -> Any:
     import torch
 
     is_numeric = isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biuf"
@@ -145,7 +148,7 @@ def load(dataset: Dataset[Any], indices: Tensor) -> tuple[Any, Any]:
     """Load one batch, without the seed that a ``DataLoader`` draws from the global generator."""
     import torch
 
-    return next(_load_all(dataset, [indices], torch.Generator()))
+    return next(load_all(dataset, [indices], torch.Generator()))
 
 
 def has_single_example_last_batch(num_examples: int, batch_size: int, at_most: int | None = None) -> bool:
@@ -163,22 +166,22 @@ def order(num_examples: int, shuffle: torch.Generator | None) -> Tensor:
 
 def size(batch: Any) -> int:
     """Return the number of examples in a batch."""
-    if isinstance(batch, _Collated):
+    if isinstance(batch, Collated):
         return len(batch.examples)
-    return next(len(leaf) for leaf in _leaves(batch) if leaf is not None)
+    return next(len(leaf) for leaf in leaves(batch) if leaf is not None)
 
 
 def slice_batch(batch: Any, start: int, stop: int) -> Any:
     """Return a slice of a batch, as a view if it was collated by default."""
-    if isinstance(batch, _Collated):
-        return batch if stop - start == size(batch) else _collate(batch.examples[start:stop], batch.collate)
+    if isinstance(batch, Collated):
+        return batch if stop - start == size(batch) else collate_examples(batch.examples[start:stop], batch.collate)
     return map_tensors(batch, lambda leaf: None if leaf is None else leaf[start:stop])
 
 
 def select(batch: Any, rows: list[int]) -> Any:
     """Return a new batch with some of a batch's examples, which may be repeated."""
-    if isinstance(batch, _Collated):
-        return _collate([batch.examples[row] for row in rows], batch.collate)
+    if isinstance(batch, Collated):
+        return collate_examples([batch.examples[row] for row in rows], batch.collate)
 
     def select_rows(leaf: Any) -> Any:
         if isinstance(leaf, list | tuple):  # of strings
@@ -201,24 +204,24 @@ def to(batch: Any, device: torch.device) -> Any:
 
 def single(example: Any) -> Any:
     """Turn one example into a batch of size 1."""
-    return _map_only_tensors(example, lambda tensor: tensor.unsqueeze(0))
+    return map_only_tensors(example, lambda tensor: tensor.unsqueeze(0))
 
 
 def blank(batch: Any) -> Any:
     """Return a batch of zeros with the same shapes."""
-    return _map_only_tensors(batch, lambda tensor: tensor.new_zeros(tensor.shape))
+    return map_only_tensors(batch, lambda tensor: tensor.new_zeros(tensor.shape))
 
 
 def detached(batch: Any) -> Any:
     """Detach outputs from their graph, and convert floating-point tensors to float32."""
-    return _map_only_tensors(batch, lambda it: it.detach().float() if it.is_floating_point() else it.detach())
+    return map_only_tensors(batch, lambda it: it.detach().float() if it.is_floating_point() else it.detach())
 
 
-def _map_only_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
+def map_only_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
     return map_tensors(batch, lambda leaf: change(leaf) if hasattr(leaf, "is_floating_point") else leaf)
 
 
-def _leaves(batch: Any) -> list[Any]:
+def leaves(batch: Any) -> list[Any]:
     found: list[Any] = []
 
     def note(leaf: Any) -> Any:
@@ -247,12 +250,12 @@ def map_tensors(batch: Any, change: Callable[[Any], Any]) -> Any:
         return type(batch)(*(data, batch[1], *indices))
     values = (map_tensors(value, change) for value in batch)
     mapped = type(batch)(*values) if hasattr(batch, "_fields") else type(batch)(values)
-    if isinstance(batch, _Collated):
+    if isinstance(batch, Collated):
         vars(mapped).update(vars(batch))
     return mapped
 
 
-def _to_host(values: list[Any]) -> list[Any]:
+def to_host(values: list[Any]) -> list[Any]:
     """Replace all CUDA tensors with float64 copies on the CPU, using one transfer."""
     import torch
 

@@ -13,7 +13,7 @@ from fl.errors import TaskError
 from fl.metrics.pooled import MAX_CLASSES, OUTPUTS, class_sum_name
 from fl.tasks.data import batches
 from fl.tasks.data.loading import dtypes, loaders, structure
-from fl.tasks.data.units import Part, _protected_people
+from fl.tasks.data.units import Part, protected_people
 from fl.tasks.interface.site import DataSource, Site
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
@@ -70,7 +70,7 @@ def classes_and_people(task: Any, site: Site, *parts: Part) -> tuple[I64, npt.ND
     """Return the class and the person of each example, if the owner's ``data.min_cell`` counts people."""
     classes, people = [], []
     for part in parts:
-        people_N = _protected_people(task, site, part)
+        people_N = protected_people(task, site, part)
         if people_N is None or (classes_N := _targets(loaders.read(task, site, part))).shape != people_N.shape:
             return None
         classes.append(classes_N.astype(np.int64))

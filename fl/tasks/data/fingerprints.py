@@ -74,30 +74,30 @@ def has_same_test_set(first: str, second: str) -> bool:
     return kind == other_kind and any(digest == other for digest, other in pairs)
 
 
-_recording: contextvars.ContextVar[Recording | None] = contextvars.ContextVar("recording", default=None)
+active_recording: contextvars.ContextVar[Recording | None] = contextvars.ContextVar("recording", default=None)
 
 
 @contextlib.contextmanager
 def record() -> Iterator[Recording]:
     """Take the fingerprint of the data that the enclosed code reads."""
     recording = Recording()
-    token = _recording.set(recording)
+    token = active_recording.set(recording)
     try:
         yield recording
     finally:
-        _recording.reset(token)
+        active_recording.reset(token)
 
 
 def note(identities: Identities) -> None:
     """Record that a dataset was split by these identities; the order of the examples does not matter."""
-    if (recording := _recording.get()) and identities.kind != POSITION:
+    if (recording := active_recording.get()) and identities.kind != POSITION:
         total = f"{len(identities.hashes_N)} {identities.hashes_N.sum()}"
         recording.fingerprint = STABLE if identities.kind == STABLE else f"{CONTENT}:{total}"
 
 
 def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_]) -> None:
     """Record that the data marks these examples as the test set."""
-    if (recording := _recording.get()) and identities is not None and identities.kind != POSITION:
+    if (recording := active_recording.get()) and identities is not None and identities.kind != POSITION:
         hashes_N = identities.hashes_N
         test_sum = hashes_N[is_test_N].sum()
         recording.fingerprint = f"{MARKED}:{len(hashes_N)} {hashes_N.sum()} {test_sum}{_AND}{test_sum}"
@@ -106,19 +106,19 @@ def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_])
 def evaluation_data(task: DataSource, site: Site) -> Dataset[Any]:
     """Return a site's evaluation set, and fingerprint it unless the task split it by identities."""
     dataset: Dataset[Any] = loaders.read(task, site, "evaluation")
-    if (recording := _recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
-        recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{_digest(dataset)}"
+    if (recording := active_recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
+        recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{digest(dataset)}"
     return dataset
 
 
 def complete(task: DataSource, site: Site) -> None:
     """Fingerprint the evaluation set of a built-in task's training, which a later evaluation is compared with."""
-    if (recording := _recording.get()) and not recording.fingerprint and code.is_built_in(task.evaluation_data):
+    if (recording := active_recording.get()) and not recording.fingerprint and code.is_built_in(task.evaluation_data):
         with contextlib.suppress(TaskError):  # an evaluation reports it
             evaluation_data(task, site)
 
 
-def _digest(dataset: Any) -> str:
+def digest(dataset: Any) -> str:
     import torch
     from torch.utils.data import TensorDataset
 
@@ -130,7 +130,7 @@ def _digest(dataset: Any) -> str:
     digest = hashlib.sha256(str(size).encode())
 
     def add(value: Any) -> None:
-        for content in _contents(value):
+        for content in contents(value):
             digest.update(content)
 
     if type(dataset) is TensorDataset:
@@ -142,7 +142,7 @@ def _digest(dataset: Any) -> str:
     return digest.hexdigest()
 
 
-def _contents(value: Any) -> Iterator[bytes | memoryview]:
+def contents(value: Any) -> Iterator[bytes | memoryview]:
     """Yield the bytes of the tensors, arrays, numbers and strings in a nested value."""
     import torch
 
@@ -154,8 +154,8 @@ def _contents(value: Any) -> Iterator[bytes | memoryview]:
         yield value.tobytes()
     elif isinstance(value, Mapping | list | tuple):
         for part in value.values() if isinstance(value, Mapping) else value:
-            yield from _contents(part)
+            yield from contents(part)
     elif isinstance(value, str | bytes | int | float):
         yield repr(value).encode()
     elif type(value).__module__.startswith("torch_geometric.") and hasattr(value, "to_dict"):
-        yield from _contents(value.to_dict())
+        yield from contents(value.to_dict())

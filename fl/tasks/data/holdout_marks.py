@@ -101,14 +101,14 @@ def keep_groups_whole(
     return is_test_N & ~is_shared_N, is_shared_N
 
 
-_applied: contextvars.ContextVar[list[bool] | None] = contextvars.ContextVar("applied", default=None)
+applied_marks: contextvars.ContextVar[list[bool] | None] = contextvars.ContextVar("applied", default=None)
 _verified: set[type] = set()
 """The tasks that are known to apply a holdout, so that this process does not read their data again."""
 
 
 def note_applied() -> None:
     """Record for ``require_applied`` that the site's holdout was applied."""
-    if (applied := _applied.get()) is not None:
+    if (applied := applied_marks.get()) is not None:
         applied.append(True)
 
 
@@ -123,7 +123,7 @@ def require_applied(task: DataSource, site: Site) -> Iterator[None]:
     if holdout.is_default or type(task) in _verified:
         yield
         return
-    token = _applied.set(applied)
+    token = applied_marks.set(applied)
     try:
         yield
         # A task may cache its datasets, so without a call of ``divide``, look whether the holdout has any effect.
@@ -135,7 +135,7 @@ def require_applied(task: DataSource, site: Site) -> Iterator[None]:
             )
         _verified.add(type(task))
     finally:
-        _applied.reset(token)
+        applied_marks.reset(token)
 
 
 def _has_same_size(task: DataSource, site: Site) -> bool:
@@ -144,6 +144,6 @@ def _has_same_size(task: DataSource, site: Site) -> bool:
         sites = (dataclasses.replace(site, split=split) for split in splits)
         return len({len(loaders.read(task, asked, "evaluation")) for asked in sites}) == 1
     except Exception:
-        if _applied.get():  # the task applied the holdout, and cannot build an empty set
+        if applied_marks.get():  # the task applied the holdout, and cannot build an empty set
             return False
         raise

@@ -12,9 +12,9 @@ from fl.tasks.data import fingerprints
 @contextlib.contextmanager
 def unreported() -> Iterator[None]:
     """Keep warnings about the data, and its fingerprint, out of the reply to a request that releases no statistic."""
-    token = data_warnings._collectors.set(([],))
+    token = data_warnings.active_collectors.set(([],))
     try:
         with fingerprints.record():
             yield
     finally:
-        data_warnings._collectors.reset(token)
+        data_warnings.active_collectors.reset(token)

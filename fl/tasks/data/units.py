@@ -27,7 +27,7 @@ def count_people(task: _Declaring, site: Site, part: Part | None = None) -> int 
     return len({person for people in known for person in people.tolist()}) if len(known) == len(found) else None
 
 
-def _protected_people(task: _Declaring, site: Site, part: Part) -> npt.NDArray[Any] | None:
+def protected_people(task: _Declaring, site: Site, part: Part) -> npt.NDArray[Any] | None:
     """Return the person of each example, if the owner's ``data.min_cell`` counts people."""
     if not site.access.id_column or site.access.min_cell <= 1:
         return None

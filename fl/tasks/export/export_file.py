@@ -113,10 +113,12 @@ def selftest_inputs(inputs: GraphInputs) -> GraphInputs:
 
 def name_interface(graph: onnx.GraphProto, inputs: Sequence[str], output: str, *, stack: bool) -> None:
     """Name a graph's inputs and its output. With ``stack``, its only input has them as columns."""
-    _name_interface(graph, inputs, [output], stack=stack)
+    name_inputs_and_outputs(graph, inputs, [output], stack=stack)
 
 
-def _name_interface(graph: onnx.GraphProto, inputs: Sequence[str], outputs: Sequence[str], *, stack: bool) -> None:
+def name_inputs_and_outputs(
+    graph: onnx.GraphProto, inputs: Sequence[str], outputs: Sequence[str], *, stack: bool
+) -> None:
     while not set(inputs).isdisjoint(outputs):
         outputs = [f"{name}_" for name in outputs]
     if stack:
@@ -156,14 +158,16 @@ def write_verified(
         TaskError: If the file fails its verification.
         StorageError: If it cannot be written.
     """
-    return _write_verified(content, out, [(inputs, expected, scores)], is_preprocessing_verified)
+    return write_verified_batches(content, out, [(inputs, expected, scores)], is_preprocessing_verified)
 
 
 def _named(values: F64 | GraphInputs, manifest: Manifest) -> GraphInputs:
     return values if isinstance(values, Mapping) else {manifest.output_name: values}
 
 
-def _write_verified(content: bytes, out: Path, batches: Sequence[_Batch], is_preprocessing_verified: bool) -> Exported:
+def write_verified_batches(
+    content: bytes, out: Path, batches: Sequence[_Batch], is_preprocessing_verified: bool
+) -> Exported:
     try:
         predictor = Predictor(content)
         max_error = max(_verify(predictor, batch) for batch in batches)

@@ -20,7 +20,7 @@ from fl.errors import TaskError
 from fl.predict.manifest import Input
 from fl.predict.schema import SCALAR_KINDS
 from fl.system.formatting import one_line
-from fl.tasks.data.loading.structure import DictBatch, _Leading, call_model, target_key
+from fl.tasks.data.loading.structure import DictBatch, Leading, call_model, target_key
 from fl.tasks.export.export_file import GraphInputs
 from fl.tasks.export.onnx_graph import arguments
 from fl.tasks.export.outputs import tensors_of
@@ -53,7 +53,7 @@ class ExampleModule(nn.Module):
             parts = {name: part for name, part in example.items() if name not in hidden and not isinstance(part, str)}
         else:
             parts = {f"input_{at}": part for at, part in enumerate(example)} if self.is_tuple else {"input": example}
-        self.container: Any = DictBatch if self.is_mapping else _Leading
+        self.container: Any = DictBatch if self.is_mapping else Leading
         self.fixed = self._with_indices([self._input(name, part) for name, part in parts.items()])
 
     @property
@@ -116,7 +116,7 @@ class ExampleModule(nn.Module):
                 if type(layer) in (nn.Embedding, nn.EmbeddingBag):
                     hooks.enter_context(layer.register_forward_pre_hook(record))
             # An example does not show whether it is a whole batch or the first of a pair, which are passed differently.
-            for container in (DictBatch, dict, DictBatch) if self.is_mapping else (tuple, _Leading):
+            for container in (DictBatch, dict, DictBatch) if self.is_mapping else (tuple, Leading):
                 self.container = container
                 with contextlib.suppress(Exception):  # synthetic_references tries other values, and reports the cause
                     self._call(specs, tensors)

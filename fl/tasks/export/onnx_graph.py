@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from fl.errors import TaskError
 from fl.predict.schema import TOKEN_INPUTS
-from fl.tasks.export.export_file import OPSET, _name_interface, check_size
+from fl.tasks.export.export_file import OPSET, check_size, name_inputs_and_outputs
 
 
 class WithOutput(nn.Module):
@@ -58,10 +58,10 @@ def convert(
         TaskError: If the module is too large, or torch cannot export it.
     """
     axes = {name: [0, 1] if name in sequences else [0] for name in inputs}
-    return _convert(module, inputs, axes, ["probabilities" if module.is_classifier else "value"], stack=stack)
+    return trace_module(module, inputs, axes, ["probabilities" if module.is_classifier else "value"], stack=stack)
 
 
-def _convert(
+def trace_module(
     module: nn.Module,
     inputs: Mapping[str, npt.NDArray[Any]],
     axes: Mapping[str, Sequence[int]],
@@ -77,7 +77,7 @@ def _convert(
     if model.functions:  # prediction refuses them
         model = inliner.inline_local_functions(model)
     _strip(model)
-    _name_interface(model.graph, list(inputs), outputs, stack=stack)
+    name_inputs_and_outputs(model.graph, list(inputs), outputs, stack=stack)
     for value in (*model.graph.input, *model.graph.output):
         for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
             if not axis:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fl.errors import TaskError
-from fl.predict.manifest import _Output
+from fl.predict.manifest import Output
 from fl.system.text import counted
 from fl.tasks.export.export_file import GraphInputs
 
@@ -63,7 +63,7 @@ class WithOutputs(nn.Module):
             )
         outputs = [self.convert(result) for _, result in references]
         specs = [
-            _Output(name=key, shape=_row_shape(outputs, key), dtype=_DTYPES[it.dtype]) for key, it in outputs[0].items()
+            Output(name=key, shape=_row_shape(outputs, key), dtype=_DTYPES[it.dtype]) for key, it in outputs[0].items()
         ]
         is_classifier = num_classes and not is_multilabel and len(specs) == len(shape) == 1
         self.specs = () if self.is_number or is_classifier else tuple(specs)

@@ -61,10 +61,10 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
         StorageError: If the file cannot be written.
     """
     task.check_export()
-    return _export(task, task.serving_module, arrays, out, name, lineage)
+    return export(task, task.serving_module, arrays, out, name, lineage)
 
 
-def _export(
+def export(
     task: Task,
     describe: Callable[[nn.Module], ServingModule],
     arrays: Arrays,
@@ -190,8 +190,8 @@ def _write(serving: ServingModule, manifest: Manifest, references: list[Referenc
     has_text = any(spec.kind == "text" for spec in manifest.inputs)
     axes = {it.name: [axis for axis, size in enumerate((-1, *it.shape)) if size == -1] for it in manifest.inputs}
     axes |= {name: [0, 1] for name in TOKEN_INPUTS if has_text}
-    model = onnx_graph._convert(module, export_file.selftest_inputs(inputs), axes, list(expected), stack=stack)
+    model = onnx_graph.trace_module(module, export_file.selftest_inputs(inputs), axes, list(expected), stack=stack)
     content = export_file.serialise(
         model, manifest, inputs, expected, tokenizer=serving.tokenizer if has_text else None
     )
-    return export_file._write_verified(content, out, checks, serving.examples is not None)
+    return export_file.write_verified_batches(content, out, checks, serving.examples is not None)

@@ -132,7 +132,7 @@ def _apply(function: Any, outputs: Any, targets: Any) -> Any:
             targets = targets.reshape(outputs.shape)
             targets = targets if targets.is_floating_point() else targets.float()
     result = function(outputs, targets)
-    if own_loss._derives_from(function, ("torchmetrics.",)):
+    if own_loss.derives_from(function, ("torchmetrics.",)):
         function.reset()  # it would keep the predictions of all batches, sites and rounds
     return result
 
@@ -161,7 +161,7 @@ def _metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Any]:
 
 def _record_metrics(task: Any, outputs: Any, targets: Any) -> dict[str, Tensor]:
     batch = outputs, targets
-    device = next(leaf.device for leaf in batches._leaves(batch) if torch.is_tensor(leaf))
+    device = next(leaf.device for leaf in batches.leaves(batch) if torch.is_tensor(leaf))
     measure = OnEitherDevice(functools.partial(_metrics, task), device.type)
     rows = [measure(*batches.slice_batch(batch, row, row + 1)) for row in range(batches.size(batch))]
     return {name: torch.stack([torch.as_tensor(row[name], device=device) for row in rows]) for name in task._metrics}

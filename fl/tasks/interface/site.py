@@ -15,7 +15,7 @@ import numpy.typing as npt
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
-from fl.system.files import _convert_paths
+from fl.system.files import convert_paths
 from fl.tasks.interface import site_hooks
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
@@ -76,7 +76,7 @@ class Site:
     """The secret behind the random numbers of the run's custom code; empty if its seeds are public."""
 
     def __post_init__(self) -> None:
-        _convert_paths(self, "data_dir")
+        convert_paths(self, "data_dir")
 
     def id_column(self, group: str | None) -> str | None:
         """Return the column that groups the rows: the run file's ``task.group``, or else the owner's ID column."""
@@ -104,7 +104,7 @@ class Site:
             )
 
 
-_current: contextvars.ContextVar[Site | None] = contextvars.ContextVar("site", default=None)
+current: contextvars.ContextVar[Site | None] = contextvars.ContextVar("site", default=None)
 
 
 def current_site() -> Site:
@@ -113,7 +113,7 @@ def current_site() -> Site:
     Raises:
         TaskError: Outside a site's request, for example during evaluation at the centre.
     """
-    site = _current.get()
+    site = current.get()
     if site is None:
         raise TaskError(
             "current_site() was called outside a site's request",
@@ -126,12 +126,12 @@ def current_site() -> Site:
 @contextlib.contextmanager
 def use_site(site: Site) -> Iterator[None]:
     """Make ``current_site`` return ``site`` in this thread until the block ends."""
-    token = _current.set(site)
+    token = current.set(site)
     try:
         with site_hooks.entered(site):
             yield
     finally:
-        _current.reset(token)
+        current.reset(token)
 
 
 class DataSource(Protocol):

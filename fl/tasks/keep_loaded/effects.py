@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from fl.data import data_warnings
 from fl.tasks.data import fingerprints, holdout_marks
 from fl.tasks.interface.site import Site
-from fl.tasks.runtime.determinism import _one_at_a_time
+from fl.tasks.runtime.determinism import one_at_a_time
 
 PER_REQUEST = ("round", "state")
 """The fields of ``Site`` that change during a run."""
@@ -32,7 +32,7 @@ class Effects:
         """Apply the effects to the current request."""
         for warning in self.warnings:
             data_warnings.warn(warning.message, public=warning.public)
-        if self.fingerprint and (recording := fingerprints._recording.get()):
+        if self.fingerprint and (recording := fingerprints.active_recording.get()):
             recording.fingerprint = self.fingerprint
         if self.applies_holdout:
             holdout_marks.note_applied()
@@ -47,10 +47,10 @@ def recorded() -> Iterator[Effects]:
     applied: list[bool] = []
     torch = sys.modules.get("torch")
     threads = torch.get_num_threads() if torch else 0
-    token = holdout_marks._applied.set(applied)
+    token = holdout_marks.applied_marks.set(applied)
     try:
         with (
-            _one_at_a_time,
+            one_at_a_time,
             _watching_sites(effects),
             data_warnings.collect() as effects.warnings,
             fingerprints.record() as recording,
@@ -60,7 +60,7 @@ def recorded() -> Iterator[Effects]:
         if torch and torch.get_num_threads() != threads:
             effects.threads = torch.get_num_threads()
     finally:
-        holdout_marks._applied.reset(token)
+        holdout_marks.applied_marks.reset(token)
         effects.applies_holdout = bool(applied)
         effects.repeat()
 

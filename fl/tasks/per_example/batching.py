@@ -33,7 +33,7 @@ def sum_records(records: Records, device: torch.device, piece: Piece, size: int)
     """Add up the sums of all micro-batches in float64."""
     micro_batches, total = memory.MicroBatches(MAX_RECORDS_PER_SUM, device), np.zeros(size)
     weights = torch.from_numpy(1 / np.bincount(records.owners_N)[records.owners_N])
-    data = dataclasses.replace(loaders._batched(records.dataset), workers=records._workers)
+    data = dataclasses.replace(loaders.batched(records.dataset), workers=records.workers)
     host = torch.device("cpu")  # so that no thread prefetches for the GPU
     with (
         pool.opened(data, device, pin_memory=False, protects_records=True) as workers,

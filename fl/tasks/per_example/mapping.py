@@ -51,14 +51,14 @@ class PerRecord:
         self._nan_result: list[Tensor] | None = None
 
     def __call__(self, *batch: Any) -> list[Tensor]:
-        leaves = [leaf for leaf in batches._leaves(batch) if leaf is not None]
+        leaves = [leaf for leaf in batches.leaves(batch) if leaf is not None]
         if not all(map(torch.is_tensor, leaves)):
             hint = "leave them out of the dataset, or convert them to tensors"
             raise TaskError("[privacy] cannot use examples that contain strings", hint=hint, public=True)
 
         def of_leaves(*one: Tensor) -> list[Tensor]:  # vmap accepts neither None nor a subclass of dict
             tensors = iter(one)
-            return self._of_one(*batches._map_only_tensors(batch, lambda _: next(tensors).unsqueeze(0)))
+            return self._of_one(*batches.map_only_tensors(batch, lambda _: next(tensors).unsqueeze(0)))
 
         if self._nan_result is None:
             try:

@@ -14,7 +14,7 @@ from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import CLIPPED_LOSS, risk_scores
-from fl.tasks.base import Site, Task, _default_metrics, overrides
+from fl.tasks.base import Site, Task, default_metrics, overrides
 from fl.tasks.data import batches
 from fl.tasks.data.loading import loaders, structure
 from fl.tasks.interface.training import TrainingConfig
@@ -82,7 +82,7 @@ def _warn_if_no_accuracy(task: Task, site: Site, records: Records, training: Tra
         if code.is_built_in(task.model) and not overrides(task, "loss"):
             return  # a classifier
         if "accuracy" not in _loss_and_default_metrics(task, task.model().eval(), inputs, targets):
-            data_warnings.warn(data_warnings._NO_ACCURACY, public=data_warnings._NO_ACCURACY)
+            data_warnings.warn(data_warnings.NO_ACCURACY, public=data_warnings.NO_ACCURACY)
 
 
 def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets: Any) -> dict[str, Tensor]:
@@ -93,7 +93,7 @@ def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets
             outputs = structure.call_model(model, inputs)
     if outputs is None:
         return {"loss": loss}
-    return {"loss": loss, **_default_metrics(task, outputs, targets), **task.record_metrics(outputs, targets)}
+    return {"loss": loss, **default_metrics(task, outputs, targets), **task.record_metrics(outputs, targets)}
 
 
 def _sum_metrics(

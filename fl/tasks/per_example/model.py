@@ -112,7 +112,7 @@ def check_layers(model: nn.Module) -> None:
         if isinstance(module, _BatchNorm) and module.training:
             raise _refused(model, name, "mixes records", "use GroupNorm, or freeze the layer and its statistics")
     owners = dict[int, str]()
-    for name, tensor in parameters._tensors(model).items():
+    for name, tensor in parameters.state_tensors(model).items():
         is_trained = not nn.parameter.is_lazy(tensor) and tensor.numel() and tensor.requires_grad
         if is_trained and (owner := owners.setdefault(tensor.untyped_storage().data_ptr(), name)) != name:
             raise TaskError(

@@ -95,7 +95,7 @@ def rehearse(task: Task, site: Site, protects: str) -> None:
 
 def _check_without_privacy(task: Task, model: nn.Module, single: Any) -> None:
     """Raise a ``TaskError`` if the loss also fails on an ordinary batch of placeholders."""
-    pair = batches._map_only_tensors(single, lambda tensor: torch.cat([tensor, tensor]))
+    pair = batches.map_only_tensors(single, lambda tensor: torch.cat([tensor, tensor]))
     try:
         dry_run.on_placeholder(functools.partial(task.loss, model), pair)
     except (RuntimeError, ValueError, IndexError) as err:

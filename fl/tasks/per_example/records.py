@@ -44,7 +44,7 @@ class Records:
     owners_N: I64
     """Each record's privacy unit (the record itself, or its patient), numbered from 0 without gaps."""
 
-    _workers: WorkerSettings | None = dataclasses.field(default=None, kw_only=True)
+    workers: WorkerSettings | None = dataclasses.field(default=None, kw_only=True)
 
     @classmethod
     def of(cls, task: Task, site: Site, part: shards.Part, protects: str = "record") -> Records:
@@ -64,7 +64,7 @@ class Records:
         rows = units.owners(task, site, part, protects, number)
         if patients is None:
             owners_N = np.arange(number) if rows is None else np.unique(rows, return_inverse=True)[1]
-            return cls(dataset, owners_N, _workers=workers)
+            return cls(dataset, owners_N, workers=workers)
         if np.shape(patients) != (number,):
             raise TaskError(f"the task's patients method must return one patient for each {part} example", public=True)
         if (
@@ -76,7 +76,7 @@ class Records:
                 hint="divide them with fl.tasks.shards.divide(…, groups=…)",
                 public=True,
             )
-        return cls(dataset, np.unique(patients, return_inverse=True)[1], _workers=workers)
+        return cls(dataset, np.unique(patients, return_inverse=True)[1], workers=workers)
 
     def __len__(self) -> int:
         """Return the number of privacy units."""
@@ -88,7 +88,7 @@ class Records:
         places = np.flatnonzero(is_in[self.owners_N])
         whole = self.dataset
         part = TensorDataset(*whole[places]) if type(whole) is TensorDataset else Subset(whole, places.tolist())
-        return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1], _workers=self._workers)
+        return Records(part, np.unique(self.owners_N[places], return_inverse=True)[1], workers=self.workers)
 
 
 def as_records(task: Task, data: Any) -> Any:

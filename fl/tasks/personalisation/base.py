@@ -76,7 +76,7 @@ class Method:
         """
         return ()
 
-    def _epochs_after_update(self, work: LocalTraining) -> int:
+    def epochs_after_update(self, work: LocalTraining) -> int:
         """Return how many epochs ``after_update`` trains, for the request's progress."""
         return 0
 

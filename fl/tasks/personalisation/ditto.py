@@ -41,7 +41,7 @@ class Ditto(Method):
             )
         return ()
 
-    def _epochs_after_update(self, work: LocalTraining) -> int:
+    def epochs_after_update(self, work: LocalTraining) -> int:
         return work.for_personalised_model().training.epochs
 
     def after_update(self, work: LocalTraining) -> None:

@@ -100,7 +100,7 @@ def train(
         hooks = (_LocalCheck(task, arrays), *hooks)
     work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, effort=effort)
     method = method_of(training.personalisation)
-    update_share = training.epochs / (training.epochs + method._epochs_after_update(work))
+    update_share = training.epochs / (training.epochs + method.epochs_after_update(work))
     with task_progress.part(0.0, update_share), loaded_parts.working(task, "training"):
         if names := local_names(arrays):
             result, local = work.run(_local(arrays, site), names, hooks)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _keys_of, key_matching, load, task_specs, unknown
+from fl.config import key_matching, keys_of, load, task_specs, unknown
 from fl.config.key_matching import closest
 from fl.errors import ConfigError, TaskError
 from fl.projects import plugins, script
@@ -44,11 +44,11 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
     search_path = None if search_path is None else Path(search_path)
     name = script.normalised({"name": name})["name"]
     if script.is_script(name):
-        script_type: Any = _import(_SCRIPT)
+        script_type: Any = import_class(_SCRIPT)
         created: Task = script_type.create(name, options, search_path)
         return created
     if name in BUILT_IN:
-        cls = _import(BUILT_IN[name])
+        cls = import_class(BUILT_IN[name])
     elif ":" in name:
         if (found := naming.find(name, options, search_path)) is not None:
             return _resolve_paths(found, search_path) if search_path else found
@@ -62,17 +62,19 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         unsupported.check_text_columns(options)
     if name in ANALYSES:
         unsupported.check_keys(name, options, [field.name for field in dataclasses.fields(cls)])
-    with key_matching.suggesting(lambda: [*_keys_of(cls, "task"), *key_matching.SYNONYMS], {}):
+    with key_matching.suggesting(lambda: [*keys_of(cls, "task"), *key_matching.SYNONYMS], {}):
         task = load(cls, options, table="task")
     return _resolve_paths(task, search_path) if search_path else task
 
 
 def available() -> dict[str, str]:
     """Return a one-line description of each built-in task, by name."""
-    return {name: (inspect.getdoc(_import(path)) or "").split("\n", 1)[0] for name, path in sorted(BUILT_IN.items())}
+    return {
+        name: (inspect.getdoc(import_class(path)) or "").split("\n", 1)[0] for name, path in sorted(BUILT_IN.items())
+    }
 
 
-def _import(path: str) -> type[Task]:
+def import_class(path: str) -> type[Task]:
     module, _, attribute = path.partition(":")
     cls: type[Task] = getattr(importlib.import_module(module), attribute)
     return cls

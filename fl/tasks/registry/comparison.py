@@ -56,7 +56,7 @@ def data_differences(first: Mapping[str, Any], second: Mapping[str, Any], *, is_
     return [key for key in differences(first, second) if key not in allowed]
 
 
-def _split_categories(task: Mapping[str, Any]) -> Any:
+def split_categories(task: Mapping[str, Any]) -> Any:
     """Return the categories by which a ``[task]`` table without ``group`` identifies a row."""
     return (task.get("split_categories") or [task.get("categories", {})])[0]
 

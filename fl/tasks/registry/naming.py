@@ -110,7 +110,7 @@ def check_deployable(task: Task) -> None:
 
 def check_module(name: str, directory: Path | None, *, code: CodeSection | None = None) -> None:
     """As ``check_deployable``, for the user's own module before it is sent. Never call it on an upload."""
-    files, task = plugins._task_files(name, directory, code), None
+    files, task = plugins.task_files(name, directory, code), None
     is_built = any(b"from_datasets" in content for content in files.values())
     if (is_built or of_source(name, files).may_hold_data) and importlib.util.find_spec("torch"):
         with command_line.hidden(), contextlib.suppress(TaskError):  # its libraries may be installed only at the sites

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 # Seeds, thread counts and the choice of algorithms are process-wide. Concurrent trainings would overwrite each other's
 # settings, so they are serialised.
-_one_at_a_time = threading.RLock()
+one_at_a_time = threading.RLock()
 
 
 @contextlib.contextmanager
@@ -35,7 +35,7 @@ def deterministic(seed: int, device: torch.device, cpu_threads: int) -> Iterator
     import torch
 
     on_cpu = device.type == "cpu"
-    with _one_at_a_time:
+    with one_at_a_time:
         kept_threads = torch.get_num_threads()
         kept_python, kept_numpy = random.getstate(), np.random.get_state()
         kept_strict = torch.are_deterministic_algorithms_enabled()

@@ -30,16 +30,16 @@ def checked(task: Task, model: nn.Module, work: Work) -> Iterator[None]:
     """
     arrays = work.arrays
     children = [(parent, *pair) for parent in model.modules() for pair in parent._modules.items()]
-    before = parameters._tensors(model)
+    before = parameters.state_tensors(model)
     unsent = {} if code.is_built_in(task.model) else unsent_tensors.digests(model)
     with parameters.check_base_unchanged(model, arrays):
         yield
-        trained = parameters._tensors(model)
+        trained = parameters.state_tensors(model)
         for parent, name, child in children:
             current = parent._modules.get(name)
             if current is not None and current is not child and child in set(current.modules()):
                 parent._modules[name] = child  # as after torch.compile or DataParallel
-        after = parameters._tensors(model)
+        after = parameters.state_tensors(model)
         if renamed := [name for name in before if name not in after]:
             raise TaskError(
                 f"training renamed or removed {join_names(renamed)}, so the trained values cannot be sent",

@@ -47,7 +47,7 @@ class OnEitherDevice:
             except (RuntimeError, TypeError, ValueError):
                 if self._is_on_cpu:
                     raise
-        values = self._function(*batches._map_only_tensors((outputs, targets), lambda tensor: tensor.cpu()))
+        values = self._function(*batches.map_only_tensors((outputs, targets), lambda tensor: tensor.cpu()))
         self._needs_cpu = True
         return values
 
@@ -108,7 +108,7 @@ class CustomMetrics:
     def keep(self, examples: Examples) -> None:
         """Keep a measured batch. It is copied, because it may be a view of a large or reused tensor."""
         if self._num_values <= MAX_KEPT_VALUES:
-            self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches._leaves(examples.pair))
+            self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches.leaves(examples.pair))
         if self._num_values <= MAX_KEPT_VALUES or not self._kept:
             self._kept.append(Examples(examples.count, copied(examples.pair)))
 
@@ -175,7 +175,7 @@ class CustomMetrics:
         return None
 
     def _values(self, *parts: Examples) -> list[dict[str, float]]:
-        measured = batches._to_host([self._function(*copied(part.pair)) for part in parts])
+        measured = batches.to_host([self._function(*copied(part.pair)) for part in parts])
         return [{name: float(value) for name, value in values.items() if name != "loss"} for values in measured]
 
 
@@ -190,7 +190,7 @@ def _warn_of_nan(by_batch: Sequence[Mapping[str, float]], whole: Mapping[str, fl
 
 def copied(pair: Any) -> Any:
     """Copy outputs and targets, which a metric may change in place."""
-    return batches._map_only_tensors(pair, lambda tensor: tensor.clone())
+    return batches.map_only_tensors(pair, lambda tensor: tensor.clone())
 
 
 def _is_close(value: float, mean: float, parts: Sequence[float]) -> bool:
@@ -200,7 +200,7 @@ def _is_close(value: float, mean: float, parts: Sequence[float]) -> bool:
 
 def halves(examples: Examples) -> list[Examples]:
     """Return both halves of a batch; nothing unless it has several examples, and each tensor has a row for each."""
-    shapes = {tuple(getattr(leaf, "shape", ()))[:1] for leaf in batches._leaves(examples.pair)}
+    shapes = {tuple(getattr(leaf, "shape", ()))[:1] for leaf in batches.leaves(examples.pair)}
     if examples.count < 2 or shapes != {(examples.count,)}:
         return []
     middle = examples.count // 2
@@ -214,7 +214,7 @@ def _join(parts: Sequence[Examples]) -> Examples | None:
 
     joined: list[Any] = []
     counts = [part.count for part in parts]
-    for leaves in zip(*(batches._leaves(part.pair) for part in parts), strict=True):
+    for leaves in zip(*(batches.leaves(part.pair) for part in parts), strict=True):
         if not getattr(leaves[0], "ndim", 0) and not isinstance(leaves[0], list | tuple):
             joined.append(None)  # such as the loss among a model's outputs
         elif list(map(len, leaves)) != counts:

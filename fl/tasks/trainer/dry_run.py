@@ -31,7 +31,7 @@ def on_placeholder(function: Callable[..., T], batch: Any) -> T:
     zeros = batches.blank(batch)
     with contextlib.suppress(RuntimeError, IndexError, ValueError):
         return function(*zeros)
-    return function(*batches._map_only_tensors(zeros, torch.ones_like))
+    return function(*batches.map_only_tensors(zeros, torch.ones_like))
 
 
 def build(task: Task, *known: Arrays) -> nn.Module:

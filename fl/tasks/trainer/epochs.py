@@ -59,8 +59,8 @@ def open_epoch(
     elif device.type == "cuda":
         loader = prefetch(dataset, index_batches, pin_memory=pin_memory)
     else:
-        loader = batches._load_all(dataset, index_batches)
-    return contextlib.closing(batches._timed(loader))
+        loader = batches.load_all(dataset, index_batches)
+    return contextlib.closing(batches.timed_batches(loader))
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from fl import disclosure
 from fl.data import data_warnings
 from fl.errors import FaultError
 from fl.metrics import combining, example_parts, pooled
-from fl.tasks.base import Task, _uses_training_step
+from fl.tasks.base import Task, uses_training_step
 from fl.tasks.data import batches
 from fl.tasks.data.loading import dtypes, loaders
 from fl.tasks.interface import opt_in
@@ -76,7 +76,7 @@ class Evaluation:
         return means, sums
 
     def _built_in(self, names: Sequence[str]) -> Measured:
-        if not _uses_training_step(self._task, self._model):
+        if not uses_training_step(self._task, self._model):
             return self._with_loss(self._task.loss, names)
         try:
             return self._with_steps(names)

@@ -105,10 +105,10 @@ def _are_valid_labels(outputs: Any, targets: Any) -> bool:
 
 def _of_each(function: Metrics, pair: tuple[Any, Any], count: int) -> dict[str, F64]:
     """Call a function of outputs and targets for each example; return nothing if that is impossible."""
-    if any(tuple(leaf.shape[:1]) != (count,) for leaf in batches._leaves(pair) if getattr(leaf, "ndim", 0)):
+    if any(tuple(leaf.shape[:1]) != (count,) for leaf in batches.leaves(pair) if getattr(leaf, "ndim", 0)):
         return {}
     with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):  # it may need a whole batch
-        results = batches._to_host([function(*copied(_example(pair, place))) for place in range(count)])
+        results = batches.to_host([function(*copied(_example(pair, place))) for place in range(count)])
         return {name: np.array([float(result[name]) for result in results]) for name in results[0]}
     return {}
 

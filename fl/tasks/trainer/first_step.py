@@ -76,7 +76,7 @@ def watched(model: nn.Module) -> Iterator[None]:
     """Enclose a training, and raise a ``FaultError`` at its end if no optimiser started from the given weights."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    from fl.tasks.trainer.optimisers import _step_pre_hooks
+    from fl.tasks.trainer.optimisers import step_pre_hooks
 
     watch = None
     with contextlib.suppress(Exception):  # a sparse or quantised tensor cannot be sampled
@@ -84,12 +84,12 @@ def watched(model: nn.Module) -> Iterator[None]:
     if watch is None:
         yield
         return
-    _step_pre_hooks.append(watch.before_step)
+    step_pre_hooks.append(watch.before_step)
     try:
         with register_optimizer_step_pre_hook(watch.before_torch_step):
             yield
     finally:
-        _step_pre_hooks.remove(watch.before_step)
+        step_pre_hooks.remove(watch.before_step)
     if watch.has_other_start:
         rehearsal_evidence.refuse(OTHER_WEIGHTS, _HINT)
     if evidence := rehearsal_evidence.wanted():

@@ -23,21 +23,21 @@ from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
 from fl.metrics import weighted_mean
 from fl.metrics.combining import POOLING_HINT, is_known_non_mean
-from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
+from fl.tasks.base import Task, has_fit, offers_training_step, overrides, uses_training_step
 from fl.tasks.data import batches
 from fl.tasks.data.loading import batch_keys, dtypes, structure
 from fl.tasks.interface import opt_in
 from fl.tasks.interface.hooks import trainable
-from fl.tasks.interface.site import _current
+from fl.tasks.interface.site import current
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.custom_metrics import Corrections
 from fl.tasks.trainer.measurements import LossAndMetrics
 from fl.tasks.trainer.own_loss import (
     LIGHTNING,
     LOSS_HINT,
-    _derives_from,
     call_step,
     defines,
+    derives_from,
     loss_in,
     replaced,
     step_loss,
@@ -72,7 +72,7 @@ def _warn(message: str) -> None:
     data_warnings.warn(message, public=message)
 
 
-def _own_methods(model: Any) -> dict[str, Any]:
+def own_methods(model: Any) -> dict[str, Any]:
     methods = inspect.getmembers(type(structure.uncompiled(model)), inspect.isfunction)
     return {name: inspect.unwrap(method) for name, method in methods if defines(model, name)}
 
@@ -91,7 +91,7 @@ def possible_module(task: Task) -> Any:
 
 def refuse_if_ignored(task: Task, model: Any) -> None:
     """Raise a ``FaultError`` if a module's ``training_step`` is unused although its task has not chosen that."""
-    is_ignored = _offers_training_step(task, model) and not _uses_training_step(task, model)
+    is_ignored = offers_training_step(task, model) and not uses_training_step(task, model)
     is_replaced = has_fit(task) and opt_in.uses(task, "evaluate")
     if is_ignored and not is_replaced and not hasattr(task, "_is_lightning"):
         problem = "would train with cross entropy, not with its training_step and configure_optimizers"
@@ -139,7 +139,7 @@ def check(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` before a run if a new model, which may be modified, has an unsupported feature."""
     import torch
 
-    for name, method in _own_methods(model).items():
+    for name, method in own_methods(model).items():
         if _stops_early(method):
             raise _unsupported(f"early stopping in {name}", _STOP_HINT)
     cpu = torch.device("cpu")
@@ -150,14 +150,14 @@ def check(task: Task, model: Any) -> None:
 
 def check_per_record(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` if a module needs more than ``training_step``, which is all that a private sum calls."""
-    if not _uses_training_step(task, model):
+    if not uses_training_step(task, model):
         return
     members = dir(type(structure.uncompiled(model)))  # a hook need not be a plain function
     found = [name for name in members if _TRAINING_HOOK.match(name) and defines(model, name)]
     if not model.automatic_optimization:
         found.append("manual optimisation")
-    found += ["torchmetrics" for module in model.modules() if _derives_from(module, ("torchmetrics.",))]
-    for name, method in _own_methods(model).items():
+    found += ["torchmetrics" for module in model.modules() if derives_from(module, ("torchmetrics.",))]
+    for name, method in own_methods(model).items():
         if not name.startswith(("configure_", "on_", "validation_", "test_")):
             found += sorted({"current_epoch", "global_step", "trainer"} & {*method.__code__.co_names})
     if found:
@@ -224,7 +224,7 @@ class Steps:
         self._trainer: Any = _Trainer(
             model=model, lightning_module=model, lengths={}, reads_length=False, callback_metrics={}
         )
-        self._trainer.current_epoch = max(0, site.round - 1) * training.epochs if (site := _current.get()) else 0
+        self._trainer.current_epoch = max(0, site.round - 1) * training.epochs if (site := current.get()) else 0
         self._num_rounds = site.num_rounds if site and site.round else 0
         if self._num_rounds:
             self._trainer.lengths["max_epochs"] = self._num_rounds * training.epochs
@@ -246,7 +246,7 @@ class Steps:
 
     def configure(self, epoch_steps: int) -> None:
         """Create the optimiser and its schedulers."""
-        from fl.tasks.trainer.optimisers import _Parameters  # imports torch
+        from fl.tasks.trainer.optimisers import Parameters  # imports torch
 
         model, trainer = self._model, self._trainer
         epochs = self._training.epochs * (self._num_rounds or 1)
@@ -255,7 +255,7 @@ class Steps:
         if has_own_optimiser(self._task, model):
             self._optimiser, trainer.lr_scheduler_configs = _parse(model.configure_optimizers())
         else:
-            self._optimiser = self._task.optimiser(_Parameters(model), self._training)
+            self._optimiser = self._task.optimiser(Parameters(model), self._training)
         if not (self._num_rounds or trainer.reads_length):
             trainer.lengths = {}
         trainer.optimizers = [self._optimiser]
@@ -287,7 +287,7 @@ class Steps:
             trainable_before = trainable(model).keys()
             yield
             switched = trainable_before ^ trainable(model).keys()
-            if switched and any(map(_tests_one_epoch, _own_methods(model).values())):
+            if switched and any(map(_tests_one_epoch, own_methods(model).values())):
                 _warn(
                     f"the LightningModule freezes or unfreezes {min(switched)} in one epoch, which lasts only for that "
                     "round; call requires_grad_(self.current_epoch >= first_epoch) in every epoch"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
 from fl.metrics import combining, example_parts, pooled, weighted_mean
-from fl.tasks.base import Task, _uses_training_step, overrides
+from fl.tasks.base import Task, overrides, uses_training_step
 from fl.tasks.data import batches
 from fl.tasks.data.loading import structure
 from fl.tasks.trainer import output_capture, own_loss
@@ -73,7 +73,7 @@ class LossAndMetrics:
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
         self._is_deferred = device.type == "cuda"
         self._uses_record_metrics = self._is_deferred and _has_builtin_metrics(task)
-        self._has_steps = _uses_training_step(task, model)
+        self._has_steps = uses_training_step(task, model)
         self._may_be_regression = (self._has_steps or overrides(task, "loss")) and not overrides(task, "metrics")
         self._has_accuracy = True
         self._of_classes = pooled.of_classes(names)
@@ -87,7 +87,7 @@ class LossAndMetrics:
         self._checks_left = ADDITIVITY_CHECKS
         self._pending: list[Measurement] = []
         self._pending_values = 0
-        self._means: list[tuple[int, dict[str, float]]] = []
+        self.means: list[tuple[int, dict[str, float]]] = []
         self._sums: list[dict[str, float]] = []
         self._class_sums = ClassSums()
         self.ranking: dict[str, float] = {}
@@ -168,7 +168,7 @@ class LossAndMetrics:
         if self._custom:
             measurement["examples"] = Examples(count, (outputs, targets))
         if self._may_be_regression:
-            measurement |= self._scalars({"has_accuracy": "accuracy" in means and _are_labels(outputs, targets)})
+            measurement |= self._scalars({"has_accuracy": "accuracy" in means and are_labels(outputs, targets)})
         if self._has_ratios:
             measurement["ratios"] = self._scalars(self._ratio_parts(outputs, targets))
             if self._checks_left and count > 1:
@@ -201,8 +201,8 @@ class LossAndMetrics:
     def result(self) -> tuple[dict[str, float], dict[str, float]]:
         """Return the means over all recorded examples, and the sums for pooled metrics."""
         self._flush()
-        averaged = weighted_mean(self._means)
-        means = {name: averaged[name] for _, values in self._means for name in values}  # in the task's order
+        averaged = weighted_mean(self.means)
+        means = {name: averaged[name] for _, values in self.means for name in values}  # in the task's order
         if not self._has_accuracy:
             means.pop("accuracy", None)
         if self._example_values and (examples := example_parts.for_values()):
@@ -211,13 +211,13 @@ class LossAndMetrics:
         sums = pooled.add_sums([*self._sums, class_sums])
         corrections = Corrections()
         if self._custom:
-            by_batch = [values for _, values in self._means]
+            by_batch = [values for _, values in self.means]
             corrections = self._custom.corrections(by_batch, is_training=self._model.training)
         return self._corrected(means, sums, corrections)
 
     def loss_per_example(self) -> float:
         """Return the loss of all recorded examples, if each batch's loss is a sum."""
-        return math.fsum(values["loss"] for _, values in self._means) / sum(count for count, _ in self._means)
+        return math.fsum(values["loss"] for _, values in self.means) / sum(count for count, _ in self.means)
 
     def _corrected(
         self, means: Mapping[str, float], sums: Mapping[str, float], corrections: Corrections
@@ -252,16 +252,16 @@ class LossAndMetrics:
     def _flush(self) -> None:
         if not self._pending:
             return
-        measurements = batches._to_host(self._pending)
+        measurements = batches.to_host(self._pending)
         self._pending, self._pending_values = [], 0
         self._add(measurements)
-        if self._uses_record_metrics and not all(map(math.isfinite, self._means[-1][1].values())):
+        if self._uses_record_metrics and not all(map(math.isfinite, self.means[-1][1].values())):
             self._task.metrics(self._last_outputs(), self._targets)  # may raise an error that explains the divergence
 
     def _add(self, measurements: Sequence[Measurement]) -> None:
         for measurement in measurements:
             means = {name: float(value) for name, value in measurement["means"].items()}
-            self._means.append((measurement["count"], means))
+            self.means.append((measurement["count"], means))
             self._has_accuracy &= bool(measurement.get("has_accuracy", True))
             sums: dict[str, float] = {}
             if "predictions" in measurement:
@@ -382,7 +382,7 @@ def _evaluating(model: nn.Module) -> Iterator[None]:
             module.training = mode
 
 
-def _are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
+def are_labels(outputs: Tensor, targets: Tensor) -> Tensor | bool:
     """Whether integer targets can be class labels, unlike counts or ages that a model predicts with several outputs."""
     return targets.numel() > len(targets) or (targets.long() < own_loss.logits_in(outputs).shape[1]).all()
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 BETA_1, BETA_2, EPSILON = 0.9, 0.999, 1e-8
 """The constants of Adam."""
 
-_step_pre_hooks: list[Callable[[Iterable[Tensor]], None]] = []
+step_pre_hooks: list[Callable[[Iterable[Tensor]], None]] = []
 """Called with an optimiser's parameters before each step. The global hooks of torch see only its own classes."""
 
 
@@ -39,7 +39,7 @@ class Optimiser(Protocol):
         ...
 
 
-class _Parameters(Iterator["nn.Parameter"]):
+class Parameters(Iterator["nn.Parameter"]):
     """What ``Task.optimiser`` receives: ``model.parameters()``, with their names."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -55,7 +55,7 @@ class _Parameters(Iterator["nn.Parameter"]):
 
 
 @contextlib.contextmanager
-def _dense_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
+def dense_gradients(parameters: Iterable[nn.Parameter]) -> Iterator[None]:
     """Make sparse gradients dense for hooks and clipping, and then sparse again, as ``SparseAdam`` requires."""
     sparse = []
     for parameter in parameters:
@@ -88,7 +88,7 @@ class SGD:
 
     def step(self) -> None:
         """Perform one optimisation step."""
-        for hook in _step_pre_hooks:
+        for hook in step_pre_hooks:
             hook(self._parameters)
         pairs = [(parameter, parameter.grad) for parameter in self._parameters if parameter.grad is not None]
         with torch.no_grad():

@@ -45,7 +45,7 @@ class Outputs:
 
     def _rank(self, arguments: Any) -> tuple[int, int]:
         """Among equals, prefer the plain call to one with a flag such as ``features=True``."""
-        num_flags = sum(leaf is True or isinstance(leaf, str) for leaf in batches._leaves(arguments))
+        num_flags = sum(leaf is True or isinstance(leaf, str) for leaf in batches.leaves(arguments))
         return self._count_own(arguments), -num_flags
 
     def _count_own(self, arguments: Any) -> int:
@@ -62,7 +62,7 @@ def loss_and_outputs(loss: Any, model: Any, inputs: Any, targets: Any) -> tuple[
 def _identities(batch: Any) -> set[tuple[int, int]]:
     """Identify a batch's parts, such that a reshaped view counts as its tensor, but a slice does not."""
     found = set()
-    for leaf in batches._leaves(batch):
+    for leaf in batches.leaves(batch):
         if hasattr(leaf, "is_floating_point"):
             found.add((id(leaf if leaf._base is None else leaf._base), leaf.numel()))
         elif leaf is not None:

@@ -17,25 +17,25 @@ LIGHTNING = ("lightning.pytorch.core.", "pytorch_lightning.core.")
 LOSS_HINT = "give the task a loss method, or pass loss= to from_datasets"
 
 
-def _derives_from(model: Any, modules: tuple[str, ...]) -> bool:
+def derives_from(model: Any, modules: tuple[str, ...]) -> bool:
     return any(kind.__module__.startswith(modules) for kind in type(structure.uncompiled(model)).__mro__)
 
 
 def is_hugging_face(model: Any) -> bool:
     """Whether the class of a model or an output comes from transformers or peft."""
-    return _derives_from(model, ("transformers.", "peft."))
+    return derives_from(model, ("transformers.", "peft."))
 
 
 def defines(model: Any, method: str) -> bool:
     """Whether a model is a ``LightningModule`` that overrides a method."""
-    found = _derives_from(model, LIGHTNING) and getattr(model, method, None)
+    found = derives_from(model, LIGHTNING) and getattr(model, method, None)
     return bool(found) and not getattr(found, "__module__", "").startswith(LIGHTNING)
 
 
 @contextlib.contextmanager
 def replaced(model: Any, **attributes: Any) -> Iterator[None]:
     """Temporarily set attributes of a ``LightningModule`` and of those inside it."""
-    states = [vars(module) for module in model.modules() if _derives_from(module, LIGHTNING)]
+    states = [vars(module) for module in model.modules() if derives_from(module, LIGHTNING)]
     kept = [{name: state[name] for name in attributes if name in state} for state in states]
     for state in states:
         state.update(attributes)
@@ -104,7 +104,7 @@ def default_loss(model: Any, inputs: Any, targets: Any) -> Any:
 def _call_with_labels(model: Any, inputs: Any, targets: Any) -> Any:
     """Call a model, with ``labels`` if it follows the convention of Hugging Face."""
     if structure.has_targets(targets) and (isinstance(inputs, structure.DictBatch) or is_hugging_face(model)):
-        forward = (model.get_base_model() if _derives_from(model, ("peft.",)) else structure.uncompiled(model)).forward
+        forward = (model.get_base_model() if derives_from(model, ("peft.",)) else structure.uncompiled(model)).forward
         names = inspect.signature(forward).parameters if inspect.ismethod(forward) else ()
         if "labels" in names and isinstance(inputs, Mapping):
             return model(**{key: value for key, value in inputs.items() if key in names} | {"labels": targets})

@@ -136,7 +136,7 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
     return get(model)
 
 
-def _buffer_names(task: Task, seed: int) -> list[str]:
+def buffer_names(task: Task, seed: int) -> list[str]:
     """Return the names of a new model's shared tensors that are not parameters."""
     from torch import nn
 
@@ -245,8 +245,8 @@ def _explaining_unstable_names(task: Task, model: nn.Module) -> Iterator[None]:
         if code.is_built_in(task.model):
             raise
         with seeds.unchanged():
-            other_names = _tensors(task.model()).keys()
-        if other_names == _tensors(model).keys():
+            other_names = state_tensors(task.model()).keys()
+        if other_names == state_tensors(model).keys():
             raise
         raise TaskError(
             "two calls of the task's model method gave its tensors different names, so the weights cannot be loaded",
@@ -281,7 +281,7 @@ def snapshot(model: nn.Module, names: Collection[str]) -> dict[str, F32]:
     wanted, layers = dict.fromkeys(names), {name.rpartition(".")[0] for name in names}
     return {
         name: np.array(tensor.detach().float().cpu().numpy(), dtype=np.float32)
-        for name, tensor in _tensors(model).items()
+        for name, tensor in state_tensors(model).items()
         if name in wanted
         or (name.rpartition(".")[0] in layers and not (tensor.is_floating_point() or isinstance(tensor, nn.Parameter)))
     }
@@ -293,7 +293,7 @@ def restore(model: nn.Module, saved: Arrays) -> None:
     Raises:
         TaskError: If it does not match the model.
     """
-    tensors = _tensors(model)
+    tensors = state_tensors(model)
     _load_into({name: tensors[name] for name in saved if name in tensors}, saved, None)
 
 
@@ -368,7 +368,7 @@ def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase |
         arrays.file.release()
 
 
-def _tensors(model: nn.Module) -> dict[str, Tensor]:
+def state_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return ``state_dict()`` without the other objects that ``get_extra_state`` may add."""
     import torch
 
@@ -376,7 +376,7 @@ def _tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def _floating(model: nn.Module) -> dict[str, Tensor]:
-    tensors = _tensors(model)
+    tensors = state_tensors(model)
     for name, tensor in tensors.items():
         if tensor.is_complex():
             raise TaskError(f"the parameter {name} is complex, only real ones can be averaged", public=True)
@@ -386,7 +386,9 @@ def _floating(model: nn.Module) -> dict[str, Tensor]:
 def _integers_in(model: nn.Module, arrays: Arrays) -> dict[str, Tensor]:
     """Return the integer tensors that the arrays have values for."""
     return {
-        name: tensor for name, tensor in _tensors(model).items() if not tensor.is_floating_point() and name in arrays
+        name: tensor
+        for name, tensor in state_tensors(model).items()
+        if not tensor.is_floating_point() and name in arrays
     }
 
 
@@ -401,7 +403,7 @@ def _frozen(model: nn.Module, trained: Container[str]) -> dict[str, Tensor]:
 
     return {
         name: tensor
-        for name, tensor in _tensors(model).items()
+        for name, tensor in state_tensors(model).items()
         if name not in trained and (tensor.is_floating_point() or isinstance(tensor, nn.Parameter))
     }
 

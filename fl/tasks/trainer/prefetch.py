@@ -42,7 +42,7 @@ def prefetch(dataset: Dataset[Any], index_batches: Sequence[Tensor], *, pin_memo
     def load(indices: Tensor) -> tuple[Any, Any]:
         with torch.set_grad_enabled(is_grad_enabled):  # the mode is thread-local
             batch = batches.load(dataset, indices)
-        return batches._map_only_tensors(batch, _pinned) if pin_memory else batch
+        return batches.map_only_tensors(batch, pinned) if pin_memory else batch
 
     before = seeds.global_states()
     first = load(index_batches[0])
@@ -67,7 +67,7 @@ def prefetch(dataset: Dataset[Any], index_batches: Sequence[Tensor], *, pin_memo
     yield from map(load, index_batches[done:])  # after a failure; an error in the data is raised again here
 
 
-def _pinned(tensor: Tensor) -> Tensor:
+def pinned(tensor: Tensor) -> Tensor:
     """Copy a tensor into pinned memory, unless it is sparse or on the GPU already, or that memory is exhausted."""
     if not tensor.is_cpu or tensor.is_sparse:
         return tensor

@@ -104,7 +104,7 @@ def started(device_name: str) -> Iterator[int]:
         return
     children: dict[multiprocessing.connection.Connection, int] = {}
     with tempfile.TemporaryFile() as rendezvous:  # it has no name, so a killed task leaves nothing behind
-        path = portable._descriptor_path(rendezvous.fileno())
+        path = portable.descriptor_path(rendezvous.fileno())
         try:
             rank, errors = _fork(size, children)
             try:
@@ -164,7 +164,7 @@ def _fork(
         reader, writer = multiprocessing.connection.Pipe(duplex=False)
         if (pid := forks.fork()) == 0:
             children.clear()
-            portable._die_with_parent()
+            portable.die_with_parent()
             if os.getppid() != parent:
                 _exit(1)
             torch.set_num_threads(1)  # OpenMP's threads have not survived the fork

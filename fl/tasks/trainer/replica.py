@@ -90,8 +90,8 @@ class Replica:
         if self._ranks.rank:
             seed = seeding.derive(seed, f"rank {self._ranks.rank}")
             seeds.seed_torch(seed)
-            seeds._seed(random, seed)
-            seeds._seed(np.random, seed)
+            seeds.seed_generator(random, seed)
+            seeds.seed_generator(np.random, seed)
 
     def shares(self, index_batches: Sequence[Tensor]) -> list[Tensor]:
         """Return this rank's examples of each batch of an epoch. Without any, it repeats rank 0's with the weight 0."""

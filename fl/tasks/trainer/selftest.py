@@ -99,7 +99,7 @@ def measure_throughput(device: Any) -> loop.LoopReport:
     return loop.train(task, arrays, _SITE, dataclasses.replace(training, epochs=epochs), seed=0).report
 
 
-def _parallel_error(device: str, num_ranks: int) -> float:
+def parallel_error(device: str, num_ranks: int) -> float:
     """Return the relative L2 distance between a data-parallel update and that of one device.
 
     The ranks start in a new process, because this one has initialised CUDA.

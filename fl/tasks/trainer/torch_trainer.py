@@ -77,7 +77,7 @@ class TorchTrainer(Trainer):
             return arrays
 
     def buffer_names(self, seed: int) -> list[str]:
-        return parameters._buffer_names(self.task, seed)
+        return parameters.buffer_names(self.task, seed)
 
     def integer_names(self, arrays: Arrays, seed: int) -> list[str]:
         if not integer_buffers.may_be_among(arrays):

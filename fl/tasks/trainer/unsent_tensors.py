@@ -20,7 +20,7 @@ from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import integer_buffers
 from fl.tasks.trainer.dry_run import build
-from fl.tasks.trainer.own_loss import _derives_from
+from fl.tasks.trainer.own_loss import derives_from
 from fl.tasks.user_code import code
 
 if TYPE_CHECKING:
@@ -65,12 +65,12 @@ def digests(model: nn.Module) -> dict[str, tuple[tuple[int, ...] | None, bytes]]
     """Return the shape and a digest of each unsent tensor or array. A container of them has no shape."""
     found = {}
     for path, module in model.named_modules():
-        if _derives_from(module, ("torchmetrics.",)):
+        if derives_from(module, ("torchmetrics.",)):
             continue
         for name, value in {**vars(module), **module._buffers}.items():
             if _is_unsent(module, name, value):
                 digest = hashlib.sha256()
-                for content in fingerprints._contents(value):
+                for content in fingerprints.contents(value):
                     digest.update(content)
                 found[f"{path}.{name}".removeprefix(".")] = getattr(value, "shape", None), digest.digest()
     return found

@@ -26,7 +26,7 @@ def referenced(function: FunctionType) -> Iterator[Any]:
     names = list(dict.fromkeys(names_in(function.__code__)))
     for value in (function.__globals__[name] for name in names if name in function.__globals__):
         yield value
-        if inspect.ismodule(value) and _is_custom(value.__name__):
+        if inspect.ismodule(value) and is_custom(value.__name__):
             yield from (vars(value)[name] for name in names if name in vars(value))
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # not assigned yet
@@ -42,7 +42,7 @@ def definitions(roots: Iterable[Any]) -> Iterator[Any]:
         elif callable(value) and id(value) not in seen:
             seen.add(id(value))
             waiting.append(inspect.getattr_static(value, "__wrapped__", None))
-            if isinstance(value, type | FunctionType) and _is_custom(value.__module__):
+            if isinstance(value, type | FunctionType) and is_custom(value.__module__):
                 yield value
                 waiting += [*vars(value).values(), *value.__bases__] if isinstance(value, type) else referenced(value)
 
@@ -52,7 +52,7 @@ def is_built_in(method: Any) -> bool:
     return str(getattr(method, "__module__", "")).startswith(("fl.tasks.base", "fl.tasks.builtin."))
 
 
-def _is_custom(module: str | None) -> bool:
+def is_custom(module: str | None) -> bool:
     if not module or module.partition(".")[0] in (*OWN_PACKAGES, *sys.stdlib_module_names):
         return False
     return module == "__main__" or "-packages" not in (getattr(sys.modules.get(module), "__file__", None) or "")

@@ -18,7 +18,7 @@ from fl.system.standalone import fedfleet_generators
 from fl.tasks.interface import loaded_parts
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime import scratch
-from fl.tasks.runtime.determinism import _one_at_a_time
+from fl.tasks.runtime.determinism import one_at_a_time
 from fl.tasks.user_code import code, generator_states
 from fl.tasks.user_code.generator_states import comparable
 
@@ -34,7 +34,7 @@ MAX_ITEMS = 64
 """A longer container is searched only if it holds datasets, transforms or generators."""
 
 
-def _global_generators() -> dict[str, Any]:
+def global_generators() -> dict[str, Any]:
     generators: dict[str, Any] = {"Python": random, "NumPy": np.random}
     if torch := sys.modules.get("torch"):
         generators["torch"] = torch.default_generator
@@ -43,13 +43,13 @@ def _global_generators() -> dict[str, Any]:
 
 def global_states() -> dict[str, object]:
     """Return comparable states of the global generators, by library."""
-    return {library: comparable(generator) for library, generator in _global_generators().items()}
+    return {library: comparable(generator) for library, generator in global_generators().items()}
 
 
 def unchanged() -> contextlib.AbstractContextManager[None]:
     """Restore the global generators after the block, including those of GPUs, which ``torch.manual_seed`` sets too."""
     of_gpus = getattr(sys.modules.get("torch.cuda"), "default_generators", ())  # empty until CUDA is initialised
-    return _restored([*_global_generators().values(), *of_gpus])
+    return restored([*global_generators().values(), *of_gpus])
 
 
 @contextlib.contextmanager
@@ -63,11 +63,11 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[Use
     Yields:
         A dictionary that is filled on exit.
     """
-    generators = _global_generators()
+    generators = global_generators()
     used: Used = {}
-    with _one_at_a_time, unchanged():
+    with one_at_a_time, unchanged():
         for library, generator in generators.items():
-            _seed(generator, (replaced or {}).get(library, seed))
+            seed_generator(generator, (replaced or {}).get(library, seed))
         before = global_states()
         yield used
         after = global_states()
@@ -101,9 +101,9 @@ def own_generators(holders: Iterable[Any], seed: int) -> Iterator[None]:
     generators = list(find_generators(holders))
     numbers: dict[Any, int] = {}
     groups = [numbers.setdefault(comparable(generator), len(numbers)) for generator in generators]
-    with _restored(generators):
+    with restored(generators):
         for generator, group in zip(generators, groups, strict=True):
-            _seed(generator, seeding.derive(seed, "own generator", group))
+            seed_generator(generator, seeding.derive(seed, "own generator", group))
         yield
 
 
@@ -139,11 +139,11 @@ def _parts(value: Any, searched: tuple[type, ...]) -> Iterable[Any]:
         first = next(iter(items), None)
         return items if len(items) <= MAX_ITEMS or callable(first) or isinstance(first, searched) else ()
     if isinstance(value, type):
-        is_custom = code._is_custom(value.__module__)
+        is_custom = code.is_custom(value.__module__)
         members = [member for member in vars(value).values() if is_custom or isinstance(member, searched)]
         return [*members, *value.__bases__]
     if inspect.isfunction(value):
-        return code.referenced(value) if code._is_custom(value.__module__) else ()
+        return code.referenced(value) if code.is_custom(value.__module__) else ()
     if inspect.ismethod(value):
         return value.__func__, value.__self__
     if isinstance(value, functools.partial):
@@ -153,7 +153,7 @@ def _parts(value: Any, searched: tuple[type, ...]) -> Iterable[Any]:
 
 
 @contextlib.contextmanager
-def _restored(generators: Iterable[Any]) -> Iterator[None]:
+def restored(generators: Iterable[Any]) -> Iterator[None]:
     states = [(generator, generator_states.read(generator)) for generator in generators]
     try:
         yield
@@ -188,7 +188,7 @@ def reported(seed: int) -> int:
     return fedfleet_generators.initial_seed(seed.key) if isinstance(seed, seeding.SecretSeed) else seed
 
 
-def _seed(generator: Any, seed: int) -> None:
+def seed_generator(generator: Any, seed: int) -> None:
     if isinstance(seed, seeding.SecretSeed):
         fedfleet_generators.fill(generator, seed.key)
     elif isinstance(generator, np.random.Generator):

@@ -14,12 +14,12 @@ from server.actions.runs import only_project
 from server.api.auth import Operator
 from server.api.context import context_of
 from server.api.idempotency import KeyHeader, submit_once
-from server.api.routes.runs import RunName, _SubmissionRequest
+from server.api.routes.runs import RunName, SubmissionRequest
 
 router = APIRouter(tags=["runs"])
 
 
-class AppRequest(_SubmissionRequest):
+class AppRequest(SubmissionRequest):
     """A Flower app to start."""
 
     bundle: Annotated[str, Field(description="The bundle that `flwr build` creates, of up to 10 MiB, in Base64.")]
@@ -34,7 +34,7 @@ def start_app(
 ) -> RunName:
     """Upload a Flower app bundle of up to 10 MiB and queue it; needs the permission `submit-code`."""
     project = only_project(current.visible) if body.project is None else body.project
-    submission = body._submission(current, project, is_named=body.project is not None)
+    submission = body.submission(current, project, is_named=body.project is not None)
     try:
         bundle = base64.b64decode(body.bundle, validate=True)
     except ValueError as err:

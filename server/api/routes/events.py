@@ -12,7 +12,7 @@ from fl.errors import InputError
 from server.api.auth import CurrentUser, current_user
 from server.api.context import context_of
 from server.api.errors import RateLimitError
-from server.api.routes.runs import _visible_run
+from server.api.routes.runs import visible_run
 from server.api.stream_access import while_allowed
 from server.events.hub import Change, as_event
 
@@ -47,7 +47,7 @@ async def events(
     current = await run_in_threadpool(current_user, request)
     if unknown := set(topic or ()) - set(TOPICS):
         raise InputError(f"no topic {sorted(unknown)[0][:40]}", hint=f"one of {', '.join(TOPICS)}")
-    name = (await run_in_threadpool(_visible_run, request, current, run)).name if run else ""
+    name = (await run_in_threadpool(visible_run, request, current, run)).name if run else ""
     if context.live.watching >= context.access.viewers:
         raise RateLimitError(f"{context.live.watching} live views are open, which is the limit", again_after_s=30)
     topics = frozenset(topic or TOPICS)

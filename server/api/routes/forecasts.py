@@ -16,7 +16,7 @@ from server.actions.runs import only_project
 from server.actions.users import check_project
 from server.api.auth import Operator, Viewer
 from server.api.context import context_of
-from server.api.routes.runs import Limit, ProjectFilter, _SiteLabels
+from server.api.routes.runs import Limit, ProjectFilter, SiteLabels
 from server.views.forecast import backtest, estimate
 from server.views.forecast.result import Backtest, Forecast
 
@@ -31,7 +31,7 @@ class ForecastRequest(BaseModel):
     file: Annotated[str, Field(max_length=1_000_000, description="The run file, TOML.")] = ""
     config: Annotated[dict[str, Any] | None, Field(description="The run file as JSON, instead of `file`.")] = None
     project: Annotated[str, Field(max_length=63, description="If omitted: the user's only project, or `default`.")] = ""
-    sites: _SiteLabels = {}
+    sites: SiteLabels = {}
     start_s: Annotated[float, Field(ge=0, le=1e11, description="The start, Unix time; 0 for now.")] = 0
 
 

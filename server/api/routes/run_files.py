@@ -15,7 +15,7 @@ from fl.system.files.file_errors import reading
 from server.api.auth import SIGN_IN_HINT, CurrentUser, Viewer
 from server.api.context import context_of
 from server.api.errors import SignInError
-from server.api.routes.runs import Limit, Name, _visible_run
+from server.api.routes.runs import Limit, Name, visible_run
 from server.store.tables import Run
 from server.views.page import Page
 from server.views.run import app_files as views
@@ -44,7 +44,7 @@ def download_run_archive(request: Request, current: Viewer, name: Name) -> Downl
     with _files_of(request, current, name) as (run, root):
         files = [file for file in views.walk(root) if not file.skipped]
     size_bytes = sum(file.size_bytes for file in files)
-    context_of(request).actions.runs._record_download(current.actor, run, files=len(files), size_bytes=size_bytes)
+    context_of(request).actions.runs.record_download(current.actor, run, files=len(files), size_bytes=size_bytes)
     return Download(views.archive(root, files), headers=_headers(f"{run.name}.zip"))
 
 
@@ -54,7 +54,7 @@ def download_run_file(request: Request, current: Viewer, name: Name, path: str) 
     with _files_of(request, current, name) as (run, root), contextlib.ExitStack() as on_error:
         file, opened = views.open_file(root, path)
         on_error.enter_context(file)
-        context_of(request).actions.runs._record_download(current.actor, run, path=path, size_bytes=opened.st_size)
+        context_of(request).actions.runs.record_download(current.actor, run, path=path, size_bytes=opened.st_size)
         on_error.pop_all()
     headers = _headers(path.rpartition("/")[2]) | {"Content-Length": str(opened.st_size)}
     return Download(views.chunks(file, opened), headers=headers)
@@ -64,7 +64,7 @@ def download_run_file(request: Request, current: Viewer, name: Name, path: str) 
 def _files_of(request: Request, current: CurrentUser, name: str) -> Iterator[tuple[Run, Path]]:
     if current.is_anonymous:
         raise SignInError("only users of a run's project have access to its files", hint=SIGN_IN_HINT)
-    run = _visible_run(request, current, name)
+    run = visible_run(request, current, name)
     with reading(f"the files of run {run.name}", StorageError):
         yield run, views.directory_of(context_of(request).home, run)
 

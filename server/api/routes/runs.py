@@ -48,16 +48,16 @@ CategoryFilter = Annotated[Literal["", "training", "analysis", "evaluation", "qu
 TagFilter = Annotated[list[str] | None, Query(description="Only runs with this tag; repeatable.")]
 Tags = Annotated[list[str], Field(max_length=1000, description="A run has up to 20 tags of up to 63 characters.")]
 Note = Annotated[str, Field(description="Up to 2,000 characters. Neither tags nor note are sent to sites.")]
-_SiteLabels = Annotated[dict[str, str], Field(max_length=50, description="Labels that a site must have to take part.")]
+SiteLabels = Annotated[dict[str, str], Field(max_length=50, description="Labels that a site must have to take part.")]
 
 
-class _SubmissionRequest(BaseModel):
+class SubmissionRequest(BaseModel):
     """The fields that ``POST /runs`` and ``POST /apps`` share."""
 
     model_config = ConfigDict(extra="forbid")
 
     priority: Annotated[int, Field(ge=-1000, le=1000, description="Higher starts first, within a project.")] = 0
-    sites: _SiteLabels = {}
+    sites: SiteLabels = {}
     start_s: Annotated[float, Field(ge=0, le=1e11, description="Earliest start, Unix time; 0 for now.")] = 0
     app_config: Annotated[
         dict[str, bool | int | float | str], Field(max_length=200, description="Overrides of the app's run config.")
@@ -66,7 +66,7 @@ class _SubmissionRequest(BaseModel):
     note: Note = ""
     idempotency_key: KeyField = None
 
-    def _submission(self, current: CurrentUser, project: str, *, is_named: bool) -> Submission:
+    def submission(self, current: CurrentUser, project: str, *, is_named: bool) -> Submission:
         """Return the options if the user may use the project, which the request names or else is their default."""
         if not is_named and current.visible is not None and project not in current.visible:
             known = ", ".join(sorted(current.visible))
@@ -75,7 +75,7 @@ class _SubmissionRequest(BaseModel):
         return cast(Submission, self.model_dump(include=set(Submission.__annotations__)) | {"project": project})
 
 
-class RunRequest(_SubmissionRequest):
+class RunRequest(SubmissionRequest):
     """A run to start: a run file's text, or its tables."""
 
     file: Annotated[str, Field(max_length=1_000_000, description="The run file, TOML.")] = ""
@@ -198,7 +198,7 @@ def start_run(
     run_file = body.file or body.config or {}
     is_named = "project" in body.model_fields_set
     project = body.project if is_named else runs.default_project(run_file, current.visible)
-    submission = body._submission(current, project, is_named=is_named)
+    submission = body.submission(current, project, is_named=is_named)
     if (body.beside is not None or body.app is not None) and current.name != LOCAL:
         raise ForbiddenError(
             "only the local operator can name a directory on the centre's host",
@@ -269,7 +269,7 @@ def show_log(
     timestamps: bool = False,
 ) -> Log:
     """Get the ServerApp's log of all attempts since `after`. With `timestamps`, each line starts with its UTC time."""
-    context, run = context_of(request), _visible_run(request, current, name)
+    context, run = context_of(request), visible_run(request, current, name)
     read = run_output.with_timestamps(context.log) if timestamps else context.log
     text, after, is_finished = read(run.name, run.flower_run, after=after)
     return Log(text=text, after=after, is_finished=is_finished and run.state not in ACTIVE | {"queued"})
@@ -278,13 +278,13 @@ def show_log(
 @router.get("/runs/{name}/measured")
 def show_measured(request: Request, current: Viewer, name: Name) -> dict[str, Any]:
     """Get the result of a federated analytics or evaluation run (`[measure]`)."""
-    return journals.read_query_result(context_of(request).home.runs / _visible_run(request, current, name).name)
+    return journals.read_query_result(context_of(request).home.runs / visible_run(request, current, name).name)
 
 
 @router.post("/runs/{name}/pause", status_code=202)
 def pause_run(request: Request, current: Operator, name: Name) -> RunName:
     """Pause a run after its current step, until it is resumed manually."""
-    found = _visible_run(request, current, name).name
+    found = visible_run(request, current, name).name
     context_of(request).actions.runs.pause(current.actor, found)
     return RunName(name=found)
 
@@ -292,7 +292,7 @@ def pause_run(request: Request, current: Operator, name: Name) -> RunName:
 @router.post("/runs/{name}/stop", status_code=202)
 def stop_run(request: Request, current: Operator, name: Name) -> RunName:
     """Stop a run. It can be resumed later, unless `resume_disabled` gives a reason."""
-    found = _visible_run(request, current, name).name
+    found = visible_run(request, current, name).name
     context_of(request).actions.runs.stop(current.actor, found)
     return RunName(name=found)
 
@@ -300,7 +300,7 @@ def stop_run(request: Request, current: Operator, name: Name) -> RunName:
 @router.post("/runs/{name}/resume", status_code=202)
 def resume_run(request: Request, current: Operator, name: Name, reset_missing_state: ResetState = False) -> RunName:
     """Resume a paused, stopped or failed run from where it ended."""
-    found = _visible_run(request, current, name).name
+    found = visible_run(request, current, name).name
     context_of(request).actions.runs.resume(current.actor, found, reset_missing_state=reset_missing_state)
     return RunName(name=found)
 
@@ -316,7 +316,7 @@ class ContinuationRequest(BaseModel):
 @router.post("/runs/{name}/continue-without", status_code=202)
 def continue_run_without(request: Request, current: Operator, name: Name, body: ContinuationRequest) -> RunName:
     """Stop waiting for some sites after the last round. A paused, stopped or failed run must then be resumed."""
-    found = _visible_run(request, current, name).name
+    found = visible_run(request, current, name).name
     context_of(request).actions.runs.continue_without(current.actor, found, body.sites)
     return RunName(name=found)
 
@@ -365,7 +365,7 @@ def show_usage(
         )
 
 
-def _visible_run(request: Request, current: CurrentUser, name: str) -> Run:
+def visible_run(request: Request, current: CurrentUser, name: str) -> Run:
     """Return a run by name or number, if the user may see it."""
     with context_of(request).store.read() as session:
         return find_run(session, name, current.visible)

@@ -24,5 +24,5 @@ def show_status(request: Request, current: Viewer) -> health.Status:
             visible=current.visible,
             weights=context.weights,
             home=context.home,
-            token_owners=current._token_owners,
+            token_owners=current.token_owners,
         )

@@ -38,7 +38,7 @@ def check_path(
     project: Project = "",
 ) -> dict[str, bool]:
     """Check whether a run of the user may name a path at the centre, so that no upload is needed."""
-    files = context_of(request).actions._files
+    files = context_of(request).actions.files
     return {"is_usable": files.is_usable(current.actor, target_project(current, project), path, is_model=is_model)}
 
 
@@ -52,7 +52,7 @@ def show_upload(
     path = path_of(context.home.models, project, digest)
     is_stored = path.is_file()
     if not is_stored:
-        context.actions._files.check_room(project, digest, size_bytes)
+        context.actions.files.check_room(project, digest, size_bytes)
     return UploadedFile(state_directory.contract(str(path.absolute()), context.home.root), is_stored)
 
 
@@ -68,6 +68,6 @@ def upload_file_part(
     """Upload up to 2 MiB of a project's file. Send the next part from `received_bytes`, until that is `size_bytes`."""
     project = target_project(current, project)
     part = b"".join(body_of(request))
-    files = context_of(request).actions._files
+    files = context_of(request).actions.files
     received_bytes = files.receive_part(current.actor, project, digest, part, offset=offset, size_bytes=size_bytes)
     return {"received_bytes": received_bytes}

@@ -74,7 +74,7 @@ def rehearse(config: RunConfig, directory: Path, data: Path) -> Report:
         raise ConfigError("--data rehearses a training, but this run has none", hint="try it with fl sim run --data")
     if not data.is_dir():
         raise ConfigError(f"--data: {data} is not a directory", hint="name the directory with one site's data")
-    files = plugins._task_files(config.task["name"], directory, config.code)
+    files = plugins.task_files(config.task["name"], directory, config.code)
     with (
         tempfile.TemporaryDirectory(prefix="fl-rehearsal-", ignore_cleanup_errors=True) as scratch,
         confining.access_for(config, directory, data.resolve(), Path(scratch).resolve()) as access,

@@ -114,7 +114,7 @@ class _Session:
         config = self._config
         mapping = self._order.data / "site.toml"
         work_dir = None
-        if config.code and config.code._needs_work_directory:
+        if config.code and config.code.needs_work_directory:
             root = self._order.state.with_suffix(".work")
             work_directory.renew(root, None)
             work_dir = root / work_directory.FILES

@@ -55,7 +55,7 @@ def login(
         float, typer.Option("--timeout", min=0, help="Seconds to wait for a centre that is still starting.")
     ] = 60.0,
     *,
-    proxy: connect._Proxy = None,
+    proxy: connect.Proxy = None,
 ) -> None:
     """Verify and remember a centre's address, CA and your token.
 
@@ -64,7 +64,7 @@ def login(
     """
     given = _read_login(url, token_file)
     if proxy is None:
-        proxy = os.environ.get(connect._PROXY_VARIABLE, given.proxy)
+        proxy = os.environ.get(connect.PROXY_VARIABLE, given.proxy)
     given = dataclasses.replace(given, proxy=proxy)
     if ca is not None:
         given = dataclasses.replace(given, ca=_read_certificates(ca))
@@ -170,7 +170,7 @@ def template(centre: Centre) -> Login:
         return Login(url=url, ca=pem, tls_name=os.environ.get(connect.TLS_NAME_VARIABLE, ""))
     from server.registry.ca import TransportCA
 
-    home = Home(connect._centre(connect.choose_home(centre.home)))
+    home = Home(connect.centre(connect.choose_home(centre.home)))
     if not home.config_file.exists():
         home = choose(centre.home)
     home.config()  # refuses a directory without a centre

@@ -128,7 +128,7 @@ def site_admin(
     if server or remembered_login.is_selected(home, server) or (has_variable and not is_local):
         from server.client.membership import RemoteSiteAdmin
 
-        with connect._open(RemoteSiteAdmin, home, server, token_file, ca, proxy=proxy) as client:
+        with connect.open_client(RemoteSiteAdmin, home, server, token_file, ca, proxy=proxy) as client:
             yield client
         return
     if home is None and is_local and (has_variable or remembered_login.exists()) and not is_quiet:

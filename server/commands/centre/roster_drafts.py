@@ -55,7 +55,7 @@ def sign(
         state = admin.roster_state()
         if state.signs_here:
             raise ConfigError("this centre has the roster signing key, and signs each change itself", code="signs_here")
-        signer = read_identity(key, "authority", offline._password(password_file))
+        signer = read_identity(key, "authority", offline.password(password_file))
         file = record_file(key)
         with Lock(file.with_name(f".{file.name}.lock"), hint="another command is signing with this key"):
             record = read_record(key, signer.public)

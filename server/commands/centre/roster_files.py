@@ -48,7 +48,7 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = No
     if roster.exists():
         raise ConfigError(f"{roster} exists", hint="fl server roster show")
     authority = Identity("authority", Ed25519PrivateKey.generate())
-    write_private_key(key, authority.key, _password(password_file))
+    write_private_key(key, authority.key, password(password_file))
     now_s = int(time.time())
     empty = Roster(version=1, authority=authority.public, issued_s=now_s, expires_s=now_s + days * DAY_S, sites={})
     data = sign_roster(empty, authority)
@@ -100,7 +100,7 @@ def sign_file(
 ) -> None:
     """Sign a roster file as its next version, without any confirmation."""
     content = parse_roster(read_roster_file(roster))
-    authority = read_identity(key, "authority", _password(password_file))
+    authority = read_identity(key, "authority", password(password_file))
     now_s = int(time.time())
     content = dataclasses.replace(content, version=content.version + 1, issued_s=now_s, expires_s=now_s + days * DAY_S)
     data = sign_roster(content, authority)
@@ -175,7 +175,7 @@ def _update_record(key: Path, signed: Roster, data: bytes) -> None:
     write_atomic(record_file(key), data)
 
 
-def _password(path: Path | None) -> bytes | None:
+def password(path: Path | None) -> bytes | None:
     if path is None:
         return None
     with reading(path):

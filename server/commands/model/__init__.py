@@ -119,7 +119,7 @@ def download(
             raise ConfigError(f"{out} already exists", hint="choose another name, or remove the file")
         try:
             with writing(out):
-                model_export._fetch(client, model.number, model.digest, part)
+                model_export.fetch(client, model.number, model.digest, part)
                 part.replace(out)
         finally:
             part.unlink(missing_ok=True)

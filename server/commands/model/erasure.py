@@ -46,7 +46,7 @@ def erase(
         for plan in sorted(plans, key=lambda plan: -plan.model):  # descendants first, so none is reported as left
             result = plan
             if not dry_run:
-                result = retention._within_rate_limit(
+                result = retention.within_rate_limit(
                     lambda name: client.erase_model(int(name), reason=reason), str(plan.model)
                 )
             results.append(result)

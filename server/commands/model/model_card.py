@@ -95,7 +95,7 @@ def _history_rows(card: ModelCard) -> Iterator[Row]:
     for entry in card.evaluations:
         metrics = ", ".join(f"{name} {result.with_margin(name, entry.result)}" for name in entry.result["metrics"])
         yield "evaluation", f"{metrics}; {_describe(entry)}"
-    for note in result._margin_notes({"models": [entry.result for entry in card.evaluations]}):
+    for note in result.margin_notes({"models": [entry.result for entry in card.evaluations]}):
         yield "interval", note
     yield from (("vote", _describe(entry)) for entry in card.votes)
     if card.is_warm_started:

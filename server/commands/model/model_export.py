@@ -112,7 +112,7 @@ def export_model(
     if client is None or "/" in source:
         return workflow.export(workflow.from_journal(Path(source)), out, options)
     with tempfile.TemporaryDirectory(prefix="fl-export-") as directory:
-        return workflow.export(_download(client, source, project, Path(directory, "model.safetensors")), out, options)
+        return workflow.export(download(client, source, project, Path(directory, "model.safetensors")), out, options)
 
 
 def _is_journal(source: str) -> bool:
@@ -122,13 +122,13 @@ def _is_journal(source: str) -> bool:
     return "/" in source or Path(source, EVENTS).is_file()
 
 
-def _download(client: Client, reference: str, project: str | None, path: Path) -> TrainedModel:
+def download(client: Client, reference: str, project: str | None, path: Path) -> TrainedModel:
     from fl.workflows.export import TrainedModel
     from server.commands.model.model_client import run_file
 
     model = client.model(reference, project=project)
     with writing(path):
-        _fetch(client, model.number, model.digest, path)
+        fetch(client, model.number, model.digest, path)
     return TrainedModel(
         path=path,
         config=None if model.app else run_file(client, model),
@@ -138,7 +138,7 @@ def _download(client: Client, reference: str, project: str | None, path: Path) -
     )
 
 
-def _fetch(client: Client, number: int, digest: str, path: Path) -> None:
+def fetch(client: Client, number: int, digest: str, path: Path) -> None:
     """Download a registered model and verify its digest.
 
     Raises:

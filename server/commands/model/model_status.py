@@ -72,10 +72,10 @@ def _show(serving: Serving, now_s: float) -> None:
     from rich.text import Text
 
     from server.views.model.serving_status import (
-        _fixes,
         command,
         describe_rollout,
         describe_versions,
+        fixes,
         name_of,
         site_status,
     )
@@ -90,7 +90,7 @@ def _show(serving: Serving, now_s: float) -> None:
         console.out.print()
         cells = [(row.site, row.version, row.details) for row in rows]
         console.print_table(["site", "serves", "status"], cells, prose=True)
-    for fix in _fixes(serving):
+    for fix in fixes(serving):
         console.say(fix)
     if newest is None:
         console.say(f"to release it: {command('release', project, alias, '--key', 'FILE')}")

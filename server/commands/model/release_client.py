@@ -19,7 +19,7 @@ from fl.config.names import printable
 from fl.errors import BusyError, ConfigError, SitesError, StorageError, UnreachableError
 from fl.protocol.tags import Tag, has_tag
 from fl.serving import signing
-from fl.serving.release import _SCHEMA_FORMAT, DEFAULT_PROJECT, MAX_MODEL_BYTES, Limits, Release
+from fl.serving.release import DEFAULT_PROJECT, MAX_MODEL_BYTES, SCHEMA_FORMAT, Limits, Release
 from fl.system.files.digests import file_digest
 from fl.system.formatting import join_names
 
@@ -134,7 +134,7 @@ def release(
         limits=plan.limits,
     )
     if plan.has_new_schema or _repeats_declaration(client, serving, model, plan):
-        document = dataclasses.replace(document, format=_SCHEMA_FORMAT, has_new_schema=True)
+        document = dataclasses.replace(document, format=SCHEMA_FORMAT, has_new_schema=True)
     signed = signing.sign(document, key)
     row = client.create_release(signed, model.number, canary=plan.canary, sites=plan.sites, soak_s=plan.soak_s)
     first = f", first to {join_names(row.canaries)}" if row.canaries else ""

@@ -144,7 +144,7 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
                     Gate.from_dict(value)
                 definition[key] = _with_absolute_paths(value, base) if key == "run" else value
                 if key == "run" and ":" in (task := value["task"]["name"]):
-                    files = _read_code(task, base, RunConfig.from_dict(raw_tables.deployed(value)).code)
+                    files = read_code(task, base, RunConfig.from_dict(raw_tables.deployed(value)).code)
                     try:
                         check_source(task, files)  # no import: a dry run may read an unreviewed pull request
                     except TaskError as err:
@@ -159,7 +159,7 @@ def _inlined(tables: dict[str, Any], directory: Path, referenced: list[Path]) ->
     return plain
 
 
-def _read_code(task: str, directory: Path, code: CodeSection | None = None) -> dict[str, bytes]:
+def read_code(task: str, directory: Path, code: CodeSection | None = None) -> dict[str, bytes]:
     """Read a custom task's files without importing them."""
     uploads.check(task, {f"{re.split('[.:]', task)[0]}.py": b""})  # the name must not lead out of the directory
     with reading(directory, ConfigError):

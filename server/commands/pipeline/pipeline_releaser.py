@@ -210,8 +210,8 @@ def _verified_code(config: PipelineConfig, directory: Path | None) -> Iterator[P
             f"its task is {run.task['name']}, and exporting it runs that code on this computer",
             hint="review the module, and add --code DIR with the directory that holds it",
         )
-    files = pipeline_files._read_code(run.task["name"], directory, run.code)
-    if differing := dict(uploads._file_digests(uploads.encode(files)).items() ^ config.code.items()):
+    files = pipeline_files.read_code(run.task["name"], directory, run.code)
+    if differing := dict(uploads.file_digests(uploads.encode(files)).items() ^ config.code.items()):
         raise RefusedError(
             f"its code differs from {directory} in {', '.join(sorted(differing)[:10])}",
             hint="review and check out the revision that the execution ran, or cancel the execution",
@@ -247,7 +247,7 @@ def _comparable(config: PipelineConfig) -> Mapping[str, str]:
     """Return a definition's values as JSON. A task's paths lose their directory, which differs between checkouts."""
     if run := config.run_config():  # a value is the same whether it is written or a default
         config = dataclasses.replace(config, run=run.to_dict())
-    values = flattened(uploads._with_code_digests(config.to_json()))
+    values = flattened(uploads.with_code_digests(config.to_json()))
     for key, value in values.items():
         if key.startswith("run.task.") and isinstance(value, str) and os.path.isabs(value):
             values[key] = os.path.basename(value)

@@ -111,7 +111,7 @@ def start(
     printed = []
     if file:
         loaded = RunConfig.from_file(file, overrides=raw_tables.settings(overrides or []))
-        config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
+        config = journals.prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
         config = journals.with_study(config, dataset, purpose)
         printed = settings.review(loaded, file)
     else:
@@ -121,7 +121,7 @@ def start(
         fields = {"project": project, "priority": priority, "tags": tags, "note": note}
         if app_directory:  # a run file's configuration already has both
             fields |= {"dataset": dataset, "purpose": purpose}
-        submission = run_client._submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
+        submission = run_client.submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
         if app_directory is not None:
             name = run_client.start_app(client, app_directory, options, submission=submission)
         else:
@@ -175,7 +175,7 @@ def resume(
     """Resume a run from where it ended."""
     from server.commands.run import run_client
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         if without:
             client.continue_run_without(Path(reference).name, without)
@@ -188,7 +188,7 @@ def pause(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fal
     """Pause a run until fl run resume."""
     from server.commands.run import run_client
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_client.change(client, reference, "pause", as_json=as_json)
 
@@ -201,7 +201,7 @@ def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fals
     """
     from server.commands.run import run_client
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
@@ -281,7 +281,7 @@ def tag(
     """
     from server.commands.run import run_list
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_list.tag(client, Path(reference).name, tags or [], remove or [], as_json=as_json)
 
@@ -296,7 +296,7 @@ def note(
     """Show or replace a run's note."""
     from server.commands.run import run_list
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         run_list.note(client, Path(reference).name, text, as_json=as_json)
 
@@ -305,7 +305,7 @@ def note(
 def show(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """Show a run's rounds, sites, metrics and usage, or its result."""
     where = choose_home(centre.home)
-    is_local_journal = centre.is_remembered and offline._is_journal(reference)
+    is_local_journal = centre.is_remembered and offline.is_journal(reference)
     if is_local_journal or (centre.server is None and offline.is_simulation(reference)):
         offline.show(where, reference, as_json=as_json)
         return
@@ -337,12 +337,12 @@ def log(
     where, name = choose_home(centre.home), Path(reference).name
     has_runs = any((where / folder).is_dir() for folder in ("runs", "run-logs"))
     reads_paths = centre.journals is not None or centre.is_remembered
-    if offline.is_simulation(reference) or (reads_paths and not has_runs and offline._is_journal(reference)):
-        from server.commands.run.run_log import _print_journal
+    if offline.is_simulation(reference) or (reads_paths and not has_runs and offline.is_journal(reference)):
+        from server.commands.run.run_log import print_journal
 
         if follow:
             console.warn("--follow has no effect: the journal is read once")
-        _print_journal(Path(reference), timestamps=timestamps, everything=verbose)
+        print_journal(Path(reference), timestamps=timestamps, everything=verbose)
         return
     with centre.optional_client() if has_runs else centre.client() as client:
         if client is None:
@@ -360,7 +360,7 @@ def list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson 
     """List the files that a Flower app's ServerApp wrote."""
     from server.commands.run import files
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         files.list_files(client, Path(reference).name, as_json=as_json)
 
@@ -381,7 +381,7 @@ def download_files(
     """Download the files that a Flower app's ServerApp wrote."""
     from server.commands.run import files
 
-    offline._refuse_simulation(reference, centre.journals)
+    offline.refuse_simulation(reference, centre.journals)
     with centre.client() as client:
         files.download(client, Path(reference).name, paths or [], out, force=force, as_json=as_json)
 
@@ -449,7 +449,7 @@ def export(
             exports.write_results(client, details, table, out, as_json=as_json)
             return
         if to is Target.REPORT:
-            exports._write_report(client, details, labels, out or Path("report"), as_json=as_json)
+            exports.write_report(client, details, labels, out or Path("report"), as_json=as_json)
             return
         runs = [exports.fetch_run(client, detail) for detail in details]
     exports.write(runs, to.value, out, experiment, as_json=as_json)
@@ -458,7 +458,7 @@ def export(
 @contextlib.contextmanager
 def _reader(references: list[str], centre: Centre) -> Iterator[tuple[Client | JournalRuns, list[str]]]:
     """Yield the source of some runs, and their names in it: the centre, unless a run is given as a journal."""
-    if any(offline._is_journal(reference) or "/" in reference for reference in references):
+    if any(offline.is_journal(reference) or "/" in reference for reference in references):
         from server.commands.journal_runs import opened
 
         with opened(references, centre.journals) as runs:

@@ -13,10 +13,10 @@ from fl.commands.output import print_result
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.csv_format import table_csv
-from fl.report.export import _relabelled, _write_evidence, _write_paper, stacked_csv
+from fl.report.export import relabelled, stacked_csv, write_evidence, write_paper
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
-from server.commands.query_result import _figures
+from server.commands.query_result import figures
 from server.views.run.runs import flatten
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def write_results(
     _print_path(path, names, as_json=as_json)
 
 
-def _write_report(
+def write_report(
     client: Client | JournalRuns, runs: Sequence[RunDetail], labels: Path | None, out: Path, *, as_json: bool
 ) -> None:
     """Write the report, tables and figures of a run to a folder, and print its path."""
@@ -86,10 +86,10 @@ def _write_report(
     if len(runs) == 1 and summary and summary.evidence:
         if labels:
             raise ConfigError(f"--labels-file is set, but {name} is not an analysis", hint="leave it out")
-        _write_evidence(name, summary, out)
+        write_evidence(name, summary, out)
     elif len(runs) == 1 and runs[0].run_kind.has_estimates:
         found = {"task": runs[0].config["task"], **client.analysis_result(name).data}
-        _write_paper(name, _relabelled(found, labels) if labels else found, out)
+        write_paper(name, relabelled(found, labels) if labels else found, out)
     else:
         problem = "--format report takes one analysis or study, or one completed run with intervals"
         raise ConfigError(problem, hint="fl run report DIR reports any other run")
@@ -109,11 +109,11 @@ def fetch_run(client: Client | JournalRuns, reference: str | RunDetail) -> track
             at_s = _time(rounds[number]) if number in rounds else began_s
             scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
     last, used = max(rounds, default=0), detail.usage
-    gpu_s = used.gpu_s if used._has_time else None
+    gpu_s = used.gpu_s if used.has_time else None
     texts = {TAGS: " ".join(row.tags), NOTE: row.note, "cost_note": used.cost_note}
     usage = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": gpu_s, f"cost_{used.currency}": used.cost}
     scalars += _scalars(usage, "used", last, _time(rounds[last]) if rounds else began_s)
-    scalars += _scalars(_figures(client, detail), "result", 0, row.finished_s or began_s)
+    scalars += _scalars(figures(client, detail), "result", 0, row.finished_s or began_s)
     return trackers.ExportedRun(
         name=row.name,
         id=row.name,

@@ -62,14 +62,14 @@ def connect(
         ConfigError: If ``server`` is not a URL, or has no token.
     """
     given, token, authority = (None if path is None else Path(path) for path in (home, token_file, ca))
-    where = None if discovery._is_remote(given, server) else discovery.choose_home(given).absolute()
+    where = None if discovery.is_remote(given, server) else discovery.choose_home(given).absolute()
     if server and "://" not in str(server):
         raise ConfigError(f"{server} is not a URL", hint='use "https://HOST:8444", or home= for a state directory')
     if server and not (token or os.environ.get(discovery.TOKEN_VARIABLE)):
         raise ConfigError(f"{server} needs an access token", hint="run fl server user token NAME, and pass token_file=")
-    if not discovery._is_available(where, server):
-        raise discovery._not_running(given)
-    federation = discovery._open(Federation, where, server, token, authority, proxy=proxy)
+    if not discovery.is_available(where, server):
+        raise discovery.not_running(given)
+    federation = discovery.open_client(Federation, where, server, token, authority, proxy=proxy)
     federation._has_local_sites = discovery.uses_local_federation(where, server)
     return federation
 
@@ -116,7 +116,7 @@ class Federation(Client):
             loaded = run.as_new_run(changes)
         else:
             loaded = RunConfig.from_dict(raw_tables.plain(raw_tables.overridden(RunConfig, tables, changes)))
-        config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
+        config = journals.prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = settings.review(loaded, file)
         fields = cast("AppFields", dict(submission))
         if idempotency_key is not None:
@@ -162,7 +162,7 @@ class DeployedRun:
         self, client: Client, name: str, *, code: Path | str | None = None, _printed: Sequence[str] = ()
     ) -> None:
         self.name, self._client, self._code = name, client, None if code is None else Path(code).resolve()
-        self._progress = run_client._Progress(client, name, _printed)
+        self._progress = run_client.Progress(client, name, _printed)
 
     @property
     def status(self) -> str:
@@ -196,7 +196,7 @@ class DeployedRun:
                 raise TimeoutError(f"run {self.name} has not ended after {timeout_s:g} s, and continues: {words}")
             time.sleep(min(POLL_S, left_s))
         run_client.check_outcome(row)
-        for warning in self._progress._summary.failure_lines():
+        for warning in self._progress.summary.failure_lines():
             console.warn(warning)
         return self
 
@@ -209,7 +209,7 @@ class DeployedRun:
         """The newest model's metrics, or the main figures of a result, named as in ``SimulatedRun.metrics``."""
         run = self._client.run(self.name)
         if not run.run_kind.has_rounds:
-            return query_result._figures(self._client, run)
+            return query_result.figures(self._client, run)
         curves, last, found = self._curves(), run.row.rounds_done, {}
         late = [("sites", last - 1)] if "epsilon" in curves else []  # a private run evaluates one round later
         for name, places in curves.items():
@@ -225,7 +225,7 @@ class DeployedRun:
     def warnings(self) -> list[str]:
         """The warnings of the run and of its sites so far, as in ``SimulatedRun.warnings``."""
         summary = self._client.run(self.name).summary
-        return [*summary.run_warnings, *summary._site_warnings()] if summary else []
+        return [*summary.run_warnings, *summary.site_warnings()] if summary else []
 
     def history(self) -> pd.DataFrame:
         """Return the metrics so far, indexed by round, with the columns of ``SimulatedRun.history``."""
@@ -266,11 +266,11 @@ class DeployedRun:
         directory = Path.cwd()
         with self._trained() as (trained, task):
             out = Path(path) if Path.cwd() == directory else directory / path
-            return workflow._export_task(trained, task, out, example=example, classes=classes, **description)
+            return workflow.export_task(trained, task, out, example=example, classes=classes, **description)
 
     @contextlib.contextmanager
     def _trained(self) -> Iterator[tuple[workflow.TrainedModel, Task]]:
-        from server.commands.model.model_export import _download
+        from server.commands.model.model_export import download
 
         run = self._client.run(self.name)
         if run.row.state not in run_client.ENDED:
@@ -286,8 +286,8 @@ class DeployedRun:
             )
         with tempfile.TemporaryDirectory(prefix="fl-model-") as directory:
             # The final model is registered after that of the best round.
-            trained = _download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors"))
-            with workflow._in_project(run.config, self._code):
+            trained = download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors"))
+            with workflow.in_project(run.config, self._code):
                 yield trained, registry.create(table["name"], options(with_local_base(table)), search_path=self._code)
 
     def __repr__(self) -> str:

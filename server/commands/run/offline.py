@@ -50,12 +50,12 @@ def is_simulation(reference: str) -> bool:
     return load_config(Path(reference)).get("simulation") is not None
 
 
-def _is_journal(reference: str) -> bool:
+def is_journal(reference: str) -> bool:
     """Return whether a reference is the path of a journal. A deployed run's bare name stays a name at its centre."""
     return os.path.isfile(os.path.join(reference, "events.jsonl")) and ("/" in reference or is_simulation(reference))
 
 
-def _refuse_simulation(reference: str, journals: Path | None) -> None:
+def refuse_simulation(reference: str, journals: Path | None) -> None:
     """Refuse to change a simulation, whose directory may have the name of another run at the centre."""
     if "/" in reference and Path(reference).resolve().parent != journals and is_simulation(reference):
         raise InputError(
@@ -71,7 +71,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
 
     if len(Path(reference).parts) > 1:
         check_exists(Path(reference))
-    if _is_journal(reference):
+    if is_journal(reference):
         run = journals.read(Path(reference).resolve())
     else:
         run = journals.find_in(home.resolve() / "runs", reference)
@@ -87,7 +87,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
         done = f" after {plural(summary.sums or 0, kind.step)}" if kind.step else ""
         console.print_text(printable(f"{run.id}: {run.label}{done}{reason}"))
         if result:
-            query_result._PRINTERS[kind.question(config)](result, model_labels(config))
+            query_result.PRINTERS[kind.question(config)](result, model_labels(config))
         else:
             progress.print_warnings(summary)
     else:
@@ -97,7 +97,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
             rows.append(("resumable", f"no: {printable(state.resume_disabled)}" if state.resume_disabled else "yes"))
         if rows:
             console.print_table(["", ""], rows)
-        progress._print_evidence(summary)
+        progress.print_evidence(summary)
         progress.print_warnings(summary)
     if state.status == "completed":
         summary.check_metrics(run.id, state.not_finite, as_json=as_json)

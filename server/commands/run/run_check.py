@@ -11,7 +11,7 @@ from fl import console
 from fl.aggregation.private import check_initial_model
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError
-from fl.flower.strategy_factory import _preview_warnings
+from fl.flower.strategy_factory import preview_warnings
 from fl.projects import plugins
 from fl.runfile import RunConfig, options, raw_tables
 from fl.tasks import registry
@@ -48,9 +48,9 @@ def check(what: Path, *, as_json: bool, overrides: Sequence[str] = (), data: Pat
 
 def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
     loaded = RunConfig.from_file(path, overrides=raw_tables.settings(overrides))
-    config, base_dir = journals._prepare(loaded, path), path.resolve().parent
+    config, base_dir = journals.prepare(loaded, path), path.resolve().parent
     check_initial_model(config)
-    _preview_warnings(config, base_dir)
+    preview_warnings(config, base_dir)
     name = config.task["name"]
     if ":" in name:
         files = plugins.module_files(name, base_dir, code=config.code)

@@ -59,7 +59,7 @@ T = TypeVar("T")
 Snapshot = TypeVar("Snapshot", "RunRow", "RunState")
 
 
-def _submission(
+def submission(
     *, sites: Iterable[str] = (), at: str | None, idempotency_key: str | None = None, **more: object
 ) -> AppFields:
     """Convert the options of ``fl run start`` to the fields of a request; those in ``more`` only if they are set."""
@@ -157,7 +157,7 @@ def _follow(
     run = _retrying(lambda: client.run(name))
     row, summary, result = run.row, run.summary or RunSummary(), {}
     if follow:
-        shown = _Progress(client, name, printed)
+        shown = Progress(client, name, printed)
         if row.is_app:
             stream = sys.stderr if as_json else sys.stdout
 
@@ -177,12 +177,12 @@ def _follow(
         row, summary = run.row, run.summary or RunSummary()
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
-        if kept := run_tables._kept_model(run):
+        if kept := run_tables.kept_model(run):
             console.say(f"model: {kept}")
         for warning in summary.failure_lines():
             console.warn(warning)
         if not as_json:
-            progress._print_evidence(summary)
+            progress.print_evidence(summary)
         if run.run_kind.has_estimates and row.state == "completed":
             analysis = _retrying(lambda: client.analysis_result(name))
             result = {"result": analysis.data}
@@ -292,7 +292,7 @@ def show(
         return
     if run.run_kind.has_rounds:
         console.print_table(*run_tables.rounds_table(run, summary, found))
-    progress._print_evidence(summary)
+    progress.print_evidence(summary)
     progress.print_warnings(summary)
     _check_metrics(run.row, summary, reversed(found), as_json=False)
 
@@ -341,7 +341,7 @@ def _totals(client: Client | JournalRuns, run: RunRow, usage: Amount) -> dict[st
     """Return a compared run's resource usage, or the numbers of its result. Estimates have a table of their own."""
     if run.run_kind.has_rounds:
         return dict(run_tables.usage_rows(usage))
-    figures = {} if run.run_kind.has_estimates else query_result._figures(client, client.run(run.name))
+    figures = {} if run.run_kind.has_estimates else query_result.figures(client, client.run(run.name))
     return {f"{printable(name)}, result": f"{value:.8g}" for name, value in figures.items()}
 
 
@@ -428,20 +428,20 @@ def last_state(client: Client, name: str) -> RunState:
     return row
 
 
-class _Progress:
+class Progress:
     """Prints each progress line of a run once."""
 
     def __init__(self, client: Client, name: str, printed: Sequence[str] = ()) -> None:
         self._client, self._name = client, name
         self._printed = set(printed)
-        self._warnings, self._summary = NewWarnings(), RunSummary()
+        self._warnings, self.summary = NewWarnings(), RunSummary()
         self._sums_printed_at = float("-inf")
         self._activity = activity.Follower()
 
     def fetch(self) -> RunRow:
         """Return the run's current row, and update its summary."""
         run = self._client.run(self._name)
-        self._summary = run.summary or RunSummary()
+        self.summary = run.summary or RunSummary()
         self._activity.update(run.activity, time.monotonic())
         return run.row
 
@@ -457,21 +457,21 @@ class _Progress:
         without_value = {
             metric for entry in rounds for values in entry.metrics.values() for metric in not_finite(values)
         }
-        if without_value.difference(self._summary.undefined_in_any_round):
+        if without_value.difference(self.summary.undefined_in_any_round):
             _retrying(self.fetch)  # the rounds may be newer than the summary that has the cause
-        sums = self._summary.sums or 0
+        sums = self.summary.sums or 0
         # Data warnings wait for the first round, so that one line names all sites that have sent them.
-        due = self._summary.data_warnings if row.rounds_done or sums or row.state in ENDED else ()
-        yield from (f"warning: {warning}" for warning in (*self._summary.run_warnings, *self._warnings.lines(due)))
+        due = self.summary.data_warnings if row.rounds_done or sums or row.state in ENDED else ()
+        yield from (f"warning: {warning}" for warning in (*self.summary.run_warnings, *self._warnings.lines(due)))
         for entry in reversed(rounds):
-            yield from run_tables.round_lines(entry, self._summary)
+            yield from run_tables.round_lines(entry, self.summary)
         if sums and row.state not in ENDED and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
             line = f"{formatting.plural(sums, 'sum')} completed"
             self._sums_printed_at = self._sums_printed_at if line in self._printed else time.monotonic()
             yield line
-        if self._summary.baseline_progress and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
+        if self.summary.baseline_progress and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
             self._sums_printed_at = time.monotonic()
-            yield self._summary.baseline_progress
+            yield self.summary.baseline_progress
         if row.has_journal and row.resume_disabled:
             yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
         if row.waits and row.waits.is_held_up:
@@ -547,9 +547,9 @@ def _rounds(run: RunRow, journals: Path) -> dict[str, Any]:
 
 def _files(run: RunRow, journals: Path | None) -> Path | None:
     """Return the directory of the files that a Flower app's ServerApp wrote, if any."""
-    from fl.journal.app_run import _output_directory
+    from fl.journal.app_run import output_directory
 
-    folder = _output_directory(journals / run.name) if journals and run.is_app else None
+    folder = output_directory(journals / run.name) if journals and run.is_app else None
     return folder if folder and folder.is_dir() and any(folder.iterdir()) else None
 
 

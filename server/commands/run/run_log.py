@@ -32,7 +32,7 @@ def print_stored(home: Path, name: str, *, timestamps: bool, everything: bool) -
     sys.stdout.write(text if everything else readable(text))
 
 
-def _print_journal(directory: Path, *, timestamps: bool, everything: bool) -> None:
+def print_journal(directory: Path, *, timestamps: bool, everything: bool) -> None:
     """Print the log that a journal holds. A simulation has no ServerApp, so its events take the log's place."""
     with reading(directory):
         lines = run_log.read([path for path in log_rotation.files(run_log.path_of(directory)) if path.is_file()], 0)

@@ -43,14 +43,14 @@ def overview(
         *summary.rows(journal),
         # The usage totals cover the replies of rounds, which queries and analyses do not have.
         *(usage_rows(run.usage) if run.run_kind.has_rounds else []),
-        ("model", _kept_model(run)),
+        ("model", kept_model(run)),
         ("files", str(files or "")),
         ("next", "" if run.row.condition in ("retrying", "running_slowly") else run.row.advice),
     ]
     return [(name, value) for name, value in facts if value]
 
 
-def _kept_model(run: RunDetail) -> str:
+def kept_model(run: RunDetail) -> str:
     """Say how to get the model of a Flower app that did not complete; empty for other runs."""
     if not run.row.is_app or run.row.state == "completed" or not run.models:
         return ""
@@ -148,7 +148,7 @@ def usage_rows(amount: Amount) -> list[tuple[str, str]]:
     if amount.down_bytes is not None:
         sent = formatting.size(amount.down_bytes)
         rows.append(("network traffic", f"{sent} to sites: model data plus the app and protocol overhead"))
-    if amount._has_time:
+    if amount.has_time:
         rows.append(("time at sites", formatting.seconds(amount.wall_s)))
     if amount.gpu_s:
         rows.append(("GPU time", formatting.seconds(amount.gpu_s)))
@@ -161,8 +161,8 @@ def usage_rows(amount: Amount) -> list[tuple[str, str]]:
             else f", measured in {amount.measured} of {amount.trainings} trainings"
         )
         rows.append(("energy", formatting.energy(amount.energy_j) + part))
-    if amount._cost_text:
-        rows.append(("cost", printable(amount._cost_text)))
+    if amount.cost_text:
+        rows.append(("cost", printable(amount.cost_text)))
     return rows
 
 

@@ -12,7 +12,7 @@ from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES, reason_in, set_reason
 from fl.link.files import DIGEST
-from fl.system.files.digests import _content_digest
+from fl.system.files.digests import content_digest
 from fl.system.files.hashes import algorithm_of
 from server.gateway.files import Files
 from server.gateway.routing.mailboxes import DirectMessage
@@ -76,7 +76,7 @@ def _store_files(message: DirectMessage, head: Head, reply: link.Envelope, files
             raise RefusedError("the reply contains a file that it does not name")
         if len(content) > INLINE_FILE_BYTES:
             raise RefusedError(f"an inline file has {len(content)} bytes; the limit is {INLINE_FILE_BYTES}")
-        if _content_digest(content, algorithm_of(digest)) != digest:
+        if content_digest(content, algorithm_of(digest)) != digest:
             raise RefusedError(f"inline file {digest[:16]} does not match its digest")
         files.write_inline(message, digest, content)
     total_bytes = 0

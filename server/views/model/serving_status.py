@@ -234,7 +234,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
         )
 
 
-def _fixes(serving: Serving) -> Iterator[str]:
+def fixes(serving: Serving) -> Iterator[str]:
     """Yield what to do for the sites that do not serve the intended model."""
     found = [(site, site_problems(serving, site)) for site in serving.sites]
     stranded = [site for site, names in found if "stranded" in names]

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from fl.config.names import printable
 from fl.errors import BusyError, InputError
-from fl.journal.app_run import _KEPT_FILES, _output_directory
+from fl.journal.app_run import KEPT_FILES, output_directory
 from server.home import Home
 from server.store.tables import Run
 from server.views.page import NotFoundError, Page, check_limit
@@ -53,7 +53,7 @@ def directory_of(home: Home, run: Run) -> Path:
             f"run {run.name} is not a Flower app, so it has no files",
             hint="fl model download returns its model, and fl run export its results",
         )
-    return _output_directory(home.runs / run.name)
+    return output_directory(home.runs / run.name)
 
 
 def is_safe(path: str) -> bool:
@@ -80,7 +80,7 @@ def walk(root: Path, folder: tuple[str, ...] = (), after: tuple[str, ...] = ()) 
             names = os.listdir(descriptor)
         except (FileNotFoundError, NotADirectoryError):  # the app has not started, or has just removed it
             return
-        kept = [_KEPT_FILES] if not folder and (root.parent / _KEPT_FILES).is_dir() else []
+        kept = [KEPT_FILES] if not folder and (root.parent / KEPT_FILES).is_dir() else []
         for name in sorted({*names, *kept}):
             if (parts := (*folder, name)) < after[: len(parts)]:
                 continue
@@ -110,7 +110,7 @@ def _skip_reason(parts: Sequence[str], mode: int, parent: int) -> str:
 
 def _open(root: Path, parts: Sequence[str], flags: int = 0) -> int:
     flags |= os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a named pipe would block
-    if parts and parts[0] == _KEPT_FILES and (root.parent / _KEPT_FILES).is_dir():
+    if parts and parts[0] == KEPT_FILES and (root.parent / KEPT_FILES).is_dir():
         root = root.parent  # shown among the app's files, but stored outside its reach and its quota
     descriptor = os.open(root, flags)
     for part in parts:

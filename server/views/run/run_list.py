@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session
 
 from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
-from fl.metrics import _declared_directions, base_name, direction_of
+from fl.metrics import base_name, declared_directions, direction_of
 from fl.report.formatting import names
 from server.scheduler.states import FINISHED, states_named
 from server.store.tables import MetricSummary, Run
@@ -135,7 +135,7 @@ def runs(
     _choice("value", value, ("last", "best"))
     wanted = RunFilter(state=state, project=project, text=text, category=category, tags=tags, visible=visible)
     key = find_metric(session, sort, wanted) if sort else ""
-    is_descending = (_choice("order", order, ("asc", "desc")) or _best_first(session, key, wanted)) == "desc"
+    is_descending = (_choice("order", order, ("asc", "desc")) or best_first(session, key, wanted)) == "desc"
     query = _by_metric(key, value, is_descending, after) if key else _by_submission(is_descending, after)
     # Only the keys are sorted, because a run's row holds its whole configuration.
     found = session.execute(wanted.apply(query).limit(limit + 1)).all()
@@ -244,13 +244,13 @@ def default_order(key: str, *, direction: str | None = None) -> str:
     return "asc" if (direction or direction_of(run_metrics.name_of(key))) == "lower" else "desc"
 
 
-def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
+def best_first(session: Session, key: str, wanted: RunFilter) -> str:
     """Return ``default_order`` for the direction of the newest matching run that declares one."""
     if not key:
         return default_order(key)
     declaring = wanted.apply(select(Run)).where(WITH_DIRECTIONS, _declares(key, "higher") | _declares(key, "lower"))
     newest = session.scalar(declaring.order_by(Run.number.desc()).limit(1))
-    declared = _declared_directions(newest.run_file) if newest else {}
+    declared = declared_directions(newest.run_file) if newest else {}
     return default_order(key, direction=direction_of(run_metrics.name_of(key), declared))
 
 
@@ -305,7 +305,7 @@ def _parse_cursor(after: str) -> tuple[float | None, int]:
 def _values(run: Run, stored: Sequence[Row[Any]]) -> dict[str, MetricValues]:
     is_finite = all(math.isfinite(row.last) for row in stored)
     summary = None if is_finite else run_condition.summary_of(run)
-    values, declared = {}, _declared_directions(run.run_file)
+    values, declared = {}, declared_directions(run.run_file)
     for row in stored:
         key = f"{row.place}/{row.name}"
         direction = direction_of(row.name, declared)

@@ -86,9 +86,7 @@ def sites_offering(session: Session, dataset: str, project: str, candidates: Col
     )
 
 
-def _selected_sites(
-    session: Session, dataset: str | None, project: str, candidates: Collection[str]
-) -> tuple[str, ...]:
+def selected_sites(session: Session, dataset: str | None, project: str, candidates: Collection[str]) -> tuple[str, ...]:
     """Return the enrolled sites that a run is meant for; arguments as for ``sites_offering``.
 
     A site that reports no dataset is included, because its ``datasets.toml`` may only be invalid for the moment.
@@ -115,4 +113,4 @@ def _reported(session: Session) -> Iterator[tuple[str, tuple[OfferedDataset, ...
 def outdated_sites(session: Session, dataset: str | None, project: str, candidates: Collection[str]) -> list[str]:
     """Return the sites that need an upgrade, out of those that a run is meant for."""
     sites = site_revisions.outdated(session, candidates or None)
-    return list(_selected_sites(session, dataset, project, sites)) if sites and not candidates else sites
+    return list(selected_sites(session, dataset, project, sites)) if sites and not candidates else sites

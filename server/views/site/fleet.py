@@ -252,7 +252,7 @@ def gateway_down_since(session: Session, now_s: float) -> float | None:
 def _is_store_full(session: Session) -> bool:
     """Return whether the store is a file on a full disk, in which case a missing heartbeat proves nothing."""
     directory = session.info.get("directory")
-    return directory is not None and session.get_bind().dialect.name == "sqlite" and disk._is_full(directory)
+    return directory is not None and session.get_bind().dialect.name == "sqlite" and disk.is_full(directory)
 
 
 def count_unhealthy(session: Session, now_s: float) -> tuple[Count[str], dict[str, int]]:

@@ -76,7 +76,7 @@ class Recorder:
         if self._is_standby() and len(self._unsaved) < buckets.MINUTE_S // INTERVAL_S:
             return
         unsaved, self._unsaved = self._unsaved, []
-        with self._store._routine(), self._store.write() as session:
+        with self._store.routine(), self._store.write() as session:
             for sample, at_s in unsaved:
                 availability_history.record(session, sample, at_s, INTERVAL_S)
             buckets.prune(session, now_s)

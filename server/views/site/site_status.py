@@ -71,7 +71,7 @@ def refresh_stale(store: Store, now_s: float) -> list[str] | None:
             return None
     due = select(Site).where(Site.holds_until_s <= now_s).order_by(Site.holds_until_s).limit(BATCH_SIZE)
     deltas, changed, values = Count[str](), [], []
-    with store._routine(), store.write() as session:
+    with store.routine(), store.write() as session:
         if is_outdated:  # without the gateway, no site is known to be healthy
             session.execute(update(Site).where(_IS_GOOD).values(holds_until_s=0.0))
         for facts, _ in facts_of(session, session.scalars(due).all(), now_s=now_s):

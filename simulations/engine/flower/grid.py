@@ -17,7 +17,7 @@ from flwr.app import Message, Metadata
 
 from fl.flower.apps.grid import AppGrid
 from fl.flower.wire import objects
-from fl.flower.wire.app_messages import _ObjectIds
+from fl.flower.wire.app_messages import ObjectIds
 from fl.flower.wire.messages import set_id
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, NodeInfo, Run, set_source
 from fl.protocol.site_names import NumberedSiteNames
@@ -92,7 +92,7 @@ class InProcessGrid(AppGrid):
         self._dispatcher = dispatcher
         self._sent: dict[str, _Sent] = {}
         self._serial = 0
-        self._object_ids = _ObjectIds()
+        self._object_ids = ObjectIds()
         self._answered = 0
         self._site_log = site_log or SiteLog()
         self._site_names = NumberedSiteNames(len(node_ids))
@@ -176,7 +176,7 @@ class InProcessGrid(AppGrid):
         deadline = math.inf if timeout is None else time.time() + timeout
         return self._replies(message_ids, deadline, deadline)
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         with self._lock:
             sent = {key: self._sent[key] for key in message_ids if key in self._sent}
             if timeout_s:

@@ -43,7 +43,7 @@ from simulations.engine.flower.project import App
 from simulations.engine.flower.result import AppResult
 from simulations.engine.flower.seeding import preserve_global_state, seed_all
 from simulations.engine.flower.sequential import SequentialDispatcher
-from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle
+from simulations.engine.process import FORK_IS_UNSAFE, fork_obstacle
 from simulations.engine.ray.connection import LOCAL, RayOptions, check_installed, connected, last_line
 
 _app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
@@ -186,7 +186,7 @@ def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, site
         return SequentialDispatcher(client, contexts)
     if multiprocessing.current_process().daemon:
         log.warning("clients run in one process: a daemonic process cannot start workers")
-    elif obstacle := _fork_obstacle():
+    elif obstacle := fork_obstacle():
         level = logging.INFO if obstacle == FORK_IS_UNSAFE else logging.WARNING
         log.log(level, "clients run in one process: %s", obstacle)
     elif app.directory and (held := random_state.module_generators(app.directory)):

@@ -119,7 +119,7 @@ class SiteActor(ActorBase):
             if state.writer and (config.mode == "sequential" or isolation.has_directories()):
                 raise StatefulError(f"the task may keep state in files (its code uses {state.writer})")
             _warm_up(state, jobs[0], model)
-            state._check_files()  # a site's next job may go to another actor
+            state.check_files()  # a site's next job may go to another actor
             return Choice(Plan(), "one site at a time in each worker")
         except StatefulError as err:
             return Choice(Plan(), str(err), is_fallback=True)

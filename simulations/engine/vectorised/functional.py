@@ -19,7 +19,7 @@ from fl.tasks.weights.frozen import FrozenBase, base_of
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.network import Network
 from simulations.engine.vectorised.parameters import Parameters
-from simulations.engine.vectorised.support import _new_model
+from simulations.engine.vectorised.support import new_model
 
 
 class Functional:
@@ -40,7 +40,7 @@ class Functional:
     descends: frozenset[str] = frozenset()
 
     def __init__(self, task: Task, device: torch.device, precision: str) -> None:
-        model = _new_model(task)
+        model = new_model(task)
         self._task = task
         self._device = device
         self._base: FrozenBase | None = None

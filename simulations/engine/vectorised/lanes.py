@@ -133,7 +133,7 @@ class ExampleCache:
             site = dataclasses.replace(site, round=number)
             if used_generators and self._depends_on_seed(site, dataset):
                 raise UnsupportedError("train_data draws different random numbers for each seed", public=True)
-            if number <= 1 and training_set._is_checked(self._task, site):
+            if number <= 1 and training_set.is_checked(self._task, site):
                 with use_site(site):
                     second_read = training_set.read(self._task, site, seed)  # also for the trainer's warnings
                 if not _are_equal(dataset, second_read):

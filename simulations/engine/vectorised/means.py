@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from fl.tasks.base import Task
 from fl.tasks.trainer.custom_metrics import CustomMetrics, Examples, copied
-from fl.tasks.trainer.measurements import _are_labels
+from fl.tasks.trainer.measurements import are_labels
 from fl.tasks.user_code import code
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.program import FEW_CLASSES, has_default
@@ -61,10 +61,10 @@ class Means:
         has_labels = batch.targets.ndim == 2 and not batch.targets.is_floating_point()
         self._is_default &= has_labels and outputs.ndim == 3 and outputs.size(-1) > 1  # otherwise the task decides
         may_be_counts = self._may_be_regression and outputs.ndim == 3 and not batch.targets.is_floating_point()
-        if may_be_counts and not _are_labels(outputs[0], batch.targets.flatten()):
+        if may_be_counts and not are_labels(outputs[0], batch.targets.flatten()):
             lanes = np.flatnonzero(is_last_K).tolist()
             self._without_accuracy |= {
-                k for k in lanes if not _are_labels(outputs[k], batch.targets[k, : batch.counts[k]])
+                k for k in lanes if not are_labels(outputs[k], batch.targets[k, : batch.counts[k]])
             }
         if losses_K is None and self._is_default and isinstance(batch.in_loss, float) and is_last_K.all():
             self._buffered.append((outputs, batch.targets))

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, overrides
+from fl.tasks.base import Task, assigns_roles, check_weights, overrides, uses_training_step
 from fl.tasks.interface import opt_in
 from fl.tasks.interface.trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
@@ -20,7 +20,7 @@ from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.fused_convolution import FirstConvolution
 from simulations.engine.vectorised.network import Network, has_native_steps, network_of
 from simulations.engine.vectorised.parameters import Parameters
-from simulations.engine.vectorised.support import UnsupportedError, _new_model, is_from_torch, unsupported_feature
+from simulations.engine.vectorised.support import UnsupportedError, is_from_torch, new_model, unsupported_feature
 
 STATELESS: tuple[type[nn.Module], ...] = (
     nn.Identity, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Tanh, nn.Sigmoid, nn.Hardtanh, nn.ReLU6,
@@ -201,8 +201,8 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
     if opt_in.uses(task, "site_weight"):
         return None, "the task states its sites' weights"
     precision = precision_of(training)
-    model = _new_model(task)
-    if _uses_training_step(task, model) or (is_hugging_face(model) and has_default(task, "loss")):
+    model = new_model(task)
+    if uses_training_step(task, model) or (is_hugging_face(model) and has_default(task, "loss")):
         return None, "the model computes its own loss"
     if why := unsupported_feature(model):
         return None, why

@@ -57,7 +57,7 @@ def unsupported_feature(model: nn.Module) -> str | None:
     return _alias_of_parameter(model)
 
 
-def _new_model(task: Task) -> nn.Module:
+def new_model(task: Task) -> nn.Module:
     """Build a model for inspection, from the same seed as ``parameters.load_model``."""
     with seeds.seeded(MODEL_SEED):
         return task.model()

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from edge.console import app, sessions, users
-from edge.home import _ConsoleSettings
+from edge.home import ConsoleSettings
 from edge.owner.approvals import store
 from fl import cli
 from fl.errors import ConfigError, StorageError
@@ -224,5 +224,5 @@ def test_an_unexpected_error_is_neither_shown_nor_logged(http, home, monkeypatch
 )
 def test_unsafe_settings_are_refused(settings, key):
     with pytest.raises(ConfigError) as caught:
-        _ConsoleSettings(**settings)
+        ConsoleSettings(**settings)
     assert caught.value.key == f"console.{key}"

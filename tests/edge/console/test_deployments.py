@@ -10,7 +10,7 @@ import pytest
 import tomli_w
 
 from edge.console import users
-from edge.home import _ConsoleSettings
+from edge.home import ConsoleSettings
 from edge.notify import events, wording
 from edge.notify.notifier import Notifier
 from edge.owner.approvals import store
@@ -133,7 +133,7 @@ def test_an_owner_follows_a_link_decides_and_downloads(home, url, page):
 
 def test_the_link_of_every_kind_of_message_opens_a_page(home, url, page):
     entry = seeds.submit_tutorial(home)
-    site = dataclasses.replace(home.site(), console=_ConsoleSettings(url=url))
+    site = dataclasses.replace(home.site(), console=ConsoleSettings(url=url))
     links = {wording.compose_test(site, 0.0).link}
     for kind in events.SOURCES:
         event = events.Event("key", entry.id)

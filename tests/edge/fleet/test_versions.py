@@ -65,7 +65,7 @@ def test_a_bundle_file_without_versions_keeps_its_own_with_a_warning(tmp_path, m
 
 
 def test_a_fleet_file_without_a_channel_keeps_its_own_with_one_warning(tmp_path, capsys):
-    made.fake_fleet(tmp_path, {name: {"distro": "microk8s"} for name in "ab"})._warn_of_versions()
+    made.fake_fleet(tmp_path, {name: {"distro": "microk8s"} for name in "ab"}).warn_of_versions()
     assert capsys.readouterr().err.count("MicroK8s 1.34/stable is past") == 1
 
 
@@ -158,7 +158,7 @@ def test_the_checks_use_the_channel_of_the_bundles_snap(project, tmp_path, capsy
     site = {"distro": "microk8s", "kubernetes": {"channel": "1.36/stable"}}
     session = made.fake_session(tmp_path, {"a": site}, release={"version": __version__, "bundle": "bundle"})
     desired = session.wanted["a"]
-    session._warn_of_versions()
+    session.warn_of_versions()
     assert "MicroK8s 1.34/stable is past" in capsys.readouterr().err
     assert bundle_checks.problems(desired, {"CgroupVersion()": 1}) == []
     assert "not v1.36.0 to 1.34/stable" in cluster_versions.upgrade_warning(

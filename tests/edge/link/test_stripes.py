@@ -63,7 +63,7 @@ async def distant(tmp_path, policy=""):
     async with world(tmp_path, centre=WatchedCentre(tmp_path / "files")) as it:
         if policy:
             it.home.policy.write_text(policy)
-        it.status.centre.channel.connection._striping._single_bytes_per_s = 1.0
+        it.status.centre.channel.connection.striping._single_bytes_per_s = 1.0
         yield it, it.status.outbox._files
 
 

@@ -124,7 +124,7 @@ class World:
         model = self.model
         arguments = self.home, reloading.current(self.home.policy), entry
         if study in model.holding and self.random.random() < 0.3:
-            decisions._lift(*arguments)
+            decisions.lift(*arguments)
             model.holding.remove(study)
         elif self.random.random() < 0.7:
             self.owner.run("study", "show", entry.id)

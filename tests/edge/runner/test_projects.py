@@ -57,7 +57,7 @@ class Probe(fl.Task):
 """
 FILES = {"src/lab/task.py": SOURCE, "width.txt": b"3", ".tables/raw.bin": bytes([0, 255])}
 MANIFEST = manifest.Manifest(files=tuple(FILES), requirements=("numpy", "tool"), uses_src=True)
-BUNDLE = signing._task_bundle({**FILES, manifest.FILE: MANIFEST.encode()})
+BUNDLE = signing.task_bundle({**FILES, manifest.FILE: MANIFEST.encode()})
 NO_WHEEL = "the wheelhouse has no compatible wheel of tool"
 
 
@@ -152,7 +152,7 @@ class Resuming(fl.Task):
 @pytest.mark.parametrize("keep_loaded", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_a_training_does_not_find_its_checkpoint_but_kept_data_finds_its_files(make_site, keep_loaded):
     site = make_site(preload=("torch",))
-    bundle = signing._task_bundle({"lab.py": RESUMING, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
+    bundle = signing.task_bundle({"lab.py": RESUMING, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
     for number in (1, 2):
         request = Train().request(round=number, attempt=1, seed=1)
         job = records.RunFileJob(request=request, task={"name": "lab:Resuming"}, training={})

@@ -24,7 +24,7 @@ class Script(fl.Task):
 
 def initialise(site, in_model, at_import=""):
     files = {"script.py": SOURCE.format(at_import=at_import, in_model=in_model).encode(), "rows.csv": b"1,2\n" * 2000}
-    bundle = signing._task_bundle({**files, manifest.FILE: manifest.Manifest(files=tuple(files)).encode()})
+    bundle = signing.task_bundle({**files, manifest.FILE: manifest.Manifest(files=tuple(files)).encode()})
     request = Initialise().request(round=0, attempt=1, seed=1)
     job = records.RunFileJob(request=request, task={"name": "script:Script"}, training={})
     message = site.ask(bundle, records.encode_job(job, None))

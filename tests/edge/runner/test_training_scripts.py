@@ -100,8 +100,8 @@ def test_a_permission_covers_only_the_bundles_own_command(site, tmp_path):
     marker = tmp_path / "ran"
     source = f"open({str(marker)!r}, 'w')\n{stateless()}"
     table, bundle = project = bundled(tmp_path, source)
-    as_module = signing._task_bundle({"train.py": source.encode()})
-    no_code = signing._task_bundle({})
+    as_module = signing.task_bundle({"train.py": source.encode()})
+    no_code = signing.task_bundle({})
     allowed = [hashlib.sha256(content).hexdigest() for content in (bundle, as_module, no_code)]
     site.policy.write_text(merged(ANY_CODE, f"apps.allow = {json.dumps(allowed)}\n{UNCONFINED}"))
     mismatch = "not the one in its bundle"

@@ -66,8 +66,8 @@ def test_the_summaries_equal_those_of_r():
 @pytest.mark.parametrize("df", [1, 7, 600, 10**7])
 def test_the_f_distribution_has_its_closed_forms(df):
     for value in (0, 0.01, 1, 3, 200):
-        assert distributions._f_sf(value, 2, df) == close((1 + 2 * value / df) ** (-df / 2))
-        assert distributions._f_sf(value, 1, df) == close(2 * distributions.t_sf(value**0.5, df))
+        assert distributions.f_sf(value, 2, df) == close((1 + 2 * value / df) ** (-df / 2))
+        assert distributions.f_sf(value, 1, df) == close(2 * distributions.t_sf(value**0.5, df))
 
 
 def test_a_reference_counts_as_zero_and_a_level_without_rows_is_not_estimable():

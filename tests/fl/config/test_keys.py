@@ -12,7 +12,7 @@ import pytest
 
 from edge.fleet.config import Fleet
 from edge.home import SiteFile
-from fl.config import _keys_of, load, unknown
+from fl.config import keys_of, load, unknown
 from fl.config.key_matching import SYNONYMS
 from fl.config.spelling import british
 from fl.errors import ConfigError
@@ -112,11 +112,11 @@ def test_a_scenario_also_looks_in_its_own_tables():
 
 
 def test_every_synonym_points_to_a_key_that_exists():
-    keys = {*_keys_of(RunConfig), *_keys_of(Scenario), *_keys_of(strategies.STRATEGIES["fedadam"], "strategy")}
+    keys = {*keys_of(RunConfig), *keys_of(Scenario), *keys_of(strategies.STRATEGIES["fedadam"], "strategy")}
     assert set(SYNONYMS) <= keys
 
 
-@pytest.mark.parametrize("method", _keys_of(RunConfig)["personalisation.method"])
+@pytest.mark.parametrize("method", keys_of(RunConfig)["personalisation.method"])
 def test_a_personalisation_method_is_not_a_strategy(method):
     assert f'personalisation.method = "{method}"' in hint_for({"strategy.name": method})
 
@@ -263,16 +263,16 @@ def test_a_custom_class_and_a_message_to_a_site_accept_one_spelling():
 
 
 def test_every_british_option_of_a_built_in_task_or_strategy_is_listed():
-    classes = [(tasks._import(path), "task") for path in tasks.BUILT_IN.values()]
+    classes = [(tasks.import_class(path), "task") for path in tasks.BUILT_IN.values()]
     classes += [(cls, "strategy") for cls in strategies.STRATEGIES.values()]
-    names = {name for it in classes for key, values in _keys_of(*it).items() for name in (key, *map(str, values))}
+    names = {name for it in classes for key, values in keys_of(*it).items() for name in (key, *map(str, values))}
     found = {name for name in names if american(name) != name and british(american(name)) == name}
     assert found == raw_tables._TASK_KEYS.keys() - {"task"}
 
 
 @pytest.mark.parametrize("cls", [RunConfig, Scenario, ServerConfig, Fleet, Gate, PipelineConfig, Policy, SiteFile])
 def test_no_key_is_itself_an_american_spelling(cls):
-    assert [key for key in _keys_of(cls) if british(key) != key] == []
+    assert [key for key in keys_of(cls) if british(key) != key] == []
 
 
 def test_the_other_files_accept_american_spellings():

@@ -28,13 +28,13 @@ FIELDS = {
     operations.FetchBase: {"entry": "none"},
     operations.CompareModels: {"outline": "", "sender": "a"},
     operations.SendIdentical: {"sums": ()},
-    operations._TrainBaseline: {"settings": {"rounds": 1}, "through": 1, "schedule_rounds": 1},
-    operations._CompareBaseline: {"rounds": 1},
+    operations.TrainBaseline: {"settings": {"rounds": 1}, "through": 1, "schedule_rounds": 1},
+    operations.CompareBaseline: {"rounds": 1},
     operations.RunQuery: {"query": RowCount().to_options()},
 }
 """The fields without a default."""
 EARLIER = {
-    operations._CompareBaseline: operations._TrainBaseline,
+    operations.CompareBaseline: operations.TrainBaseline,
     operations.EvaluatePersonalised: operations.Personalise,
 }
 TABLES = {"small": {"rows": 211, "ill": 40, "seed": 1}, "large": {"rows": 487, "ill": 300, "seed": 2}}

@@ -43,7 +43,7 @@ def keys_of(classes):
 
 def test_every_key_of_a_built_in_task_is_classified_once():
     classified = [*SELECTING, *" ".join(NEUTRAL.values()).split()]
-    assert sorted(classified) == sorted(keys_of(map(registry._import, registry.BUILT_IN.values())))
+    assert sorted(classified) == sorted(keys_of(map(registry.import_class, registry.BUILT_IN.values())))
 
 
 def test_every_other_key_of_a_run_file_is_classified():

@@ -67,7 +67,7 @@ def test_every_file_arrives_although_flower_would_drop_it(tmp_path):
     files = listing(tmp_path / "project", paths, *paths)
     assert files.keys() == {*paths, "t.py", manifest.FILE}
     uploads.check("t:T", files)
-    bundle = signing._task_bundle(files)
+    bundle = signing.task_bundle(files)
     fab._check_manifest(fab._read_files(bundle))
     unpacked = bundles.unpack(bundle, tmp_path / "site")
     assert plugins.module_files("t:T", unpacked) == files
@@ -75,7 +75,7 @@ def test_every_file_arrives_although_flower_would_drop_it(tmp_path):
 
 def test_a_bundle_equals_flowers_own_if_flower_drops_nothing(tmp_path):
     files = listing(tmp_path, ["a.yaml"], "a.yaml")
-    assert signing._task_bundle(files) == bundles.pack(files | {"pyproject.toml": signing._TASK_PYPROJECT.encode()})
+    assert signing.task_bundle(files) == bundles.pack(files | {"pyproject.toml": signing.TASK_PYPROJECT.encode()})
 
 
 def test_wildcards_skip_hidden_files_environments_and_journals(tmp_path):
@@ -192,7 +192,7 @@ def test_a_signature_is_valid_only_with_the_signed_requirements(tmp_path, code):
     signing.sign_task("t:T", tmp_path, publisher, code=code)
 
     def received(code):
-        return signing.read_bundle(signing._task_bundle(plugins.module_files("t:T", tmp_path, code=code)))
+        return signing.read_bundle(signing.task_bundle(plugins.module_files("t:T", tmp_path, code=code)))
 
     other = received(CodeSection(requirements=("other",)))
     assert signing.signers(received(code), "t:T") == [publisher.public.hex()]

@@ -87,13 +87,13 @@ def test_a_directory_in_place_of_a_state_file_is_no_reason_to_wait(tmp_path):
 
 def test_the_texts_of_layers_that_cannot_import_the_causes_still_have_theirs():
     assert has_tag(yes_no.UNDECIDED, Tag.UNDECIDED_VALUE)
-    assert has_tag(data_warnings._NO_ACCURACY, Tag.NO_ACCURACY)
+    assert has_tag(data_warnings.NO_ACCURACY, Tag.NO_ACCURACY)
 
 
 def test_the_texts_by_which_stored_rows_are_selected_are_the_released_ones():
     assert recovery.REASON == "the centre was restored from a backup; its operator must run fl server confirm"
     assert pipelines.SUSPENDED_BY_DEFINITION == "its definition sets suspend = true"
-    assert waits._SPACE == "disk space: "
+    assert waits.SPACE == "disk space: "
 
 
 @pytest.mark.parametrize("rounds_done", [0, 3])

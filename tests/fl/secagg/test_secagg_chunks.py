@@ -13,7 +13,7 @@ from blake3 import blake3
 from fl.secagg import masking
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.errors import ModelMismatchError, UpdateError, VectorError
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
 from fl.secagg.vector_file import VectorFile
@@ -28,10 +28,10 @@ SHAPES = {
     "two ranges": {"sizes": (CHUNK + 5, 0, CHUNK - 4), "clips": (0.5, 1.0, 2.0)},
     "buffers": {
         "sizes": (7, CHUNK - 1, 11, CHUNK + 1, 3, 100),
-        "clips": (_WIDE_CLIP, 1.0, _WIDE_CLIP, 0.5, _WIDE_CLIP, 1.0),
+        "clips": (WIDE_CLIP, 1.0, WIDE_CLIP, 0.5, WIDE_CLIP, 1.0),
         "wide": (0, 2, 4),
     },
-    "only the placeholder follows": {"sizes": (CHUNK, 9), "clips": (1.0, _WIDE_CLIP), "wide": (1,)},
+    "only the placeholder follows": {"sizes": (CHUNK, 9), "clips": (1.0, WIDE_CLIP), "wide": (1,)},
     "a norm": {"sizes": (2 * CHUNK + 1,), "clips": (1.0,), "l2_clip": 20.0},
 }
 
@@ -44,7 +44,7 @@ class WithFiles(Federation):
 
     def new_server(self, **changes):
         config = self.config(**changes)
-        model = vector_digest(self.model, algorithm=config._algorithm)
+        model = vector_digest(self.model, algorithm=config.algorithm)
         options = {"authority": AUTHORITY.public, "identity": SERVER, "sites": self.names, "threads": 1}
         return AggregatorSession(config, self.roster, model=model, **options)
 
@@ -76,7 +76,7 @@ def test_chunks_and_files_give_the_bytes_and_the_result_of_whole_vectors(tmp_pat
         updates = np.array([whole.updates[name] for name in result.survivors], np.float64)
         weights = [whole.weight(name) for name in result.survivors]
         mean_P = np.average(np.clip(updates, -clips_P, clips_P), axis=0, weights=weights)
-        bound_P = whole.bound(result.survivors) / settings["clips"][0] * np.where(clips_P == _WIDE_CLIP, 0, clips_P)
+        bound_P = whole.bound(result.survivors) / settings["clips"][0] * np.where(clips_P == WIDE_CLIP, 0, clips_P)
         assert (np.abs(result.mean_P - mean_P) <= bound_P + 2e-7).all()
         assert result.side.clipped == np.count_nonzero(np.abs(updates) > clips_P.astype(np.float32))
 
@@ -149,7 +149,7 @@ def test_a_site_checks_the_model_with_the_algorithm_of_the_proposal():
 def test_a_whole_round_allocates_one_vector(tmp_path, monkeypatch):
     monkeypatch.setattr(masking, "CHUNK", CHUNK)
     sizes = (10, 4_000_000, 10)
-    settings = {"sizes": sizes, "clips": (_WIDE_CLIP, 1.0, _WIDE_CLIP), "wide": (0, 2)}
+    settings = {"sizes": sizes, "clips": (WIDE_CLIP, 1.0, WIDE_CLIP), "wide": (0, 2)}
     federation = WithFiles(3, sum(sizes), settings=settings, directory=tmp_path)
     tracemalloc.start()
     try:

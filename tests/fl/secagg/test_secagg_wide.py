@@ -9,11 +9,11 @@ from fl.errors import ConfigError
 from fl.secagg import wide_encoding
 from fl.secagg.errors import PolicyError, UpdateError
 from fl.secagg.policy import SitePolicy
-from fl.secagg.profiles import _WIDE_CLIP
+from fl.secagg.profiles import WIDE_CLIP
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import Federation
 
-SETTINGS = {"sizes": (3, 16, 5, 16), "clips": (1.0, _WIDE_CLIP, 1.0, _WIDE_CLIP), "wide": (1, 3)}
+SETTINGS = {"sizes": (3, 16, 5, 16), "clips": (1.0, WIDE_CLIP, 1.0, WIDE_CLIP), "wide": (1, 3)}
 IS_WIDE = np.repeat([False, True, False, True], SETTINGS["sizes"])
 
 
@@ -33,16 +33,16 @@ def test_values_from_a_millionth_to_a_billion_keep_the_precision_of_float32(prof
 
 @pytest.mark.parametrize("count", [3, 4, 7])
 def test_values_beyond_the_range_do_not_carry_into_their_neighbours(count):
-    only_wide = {"clips": (_WIDE_CLIP,), "wide": (0,), "weight_cap": 0}
+    only_wide = {"clips": (WIDE_CLIP,), "wide": (0,), "weight_cap": 0}
     federation = Federation(count, parameters=4, settings=only_wide)
     for update in federation.updates.values():
         update[:] = 1e20, 0, -1e20, 0
     result = federation.run()
-    np.testing.assert_allclose(result.mean_P, [_WIDE_CLIP, 0, -_WIDE_CLIP, 0], rtol=2e-7)
+    np.testing.assert_allclose(result.mean_P, [WIDE_CLIP, 0, -WIDE_CLIP, 0], rtol=2e-7)
 
 
 def test_every_word_of_a_wide_element_is_masked():
-    federation = Federation(3, parameters=4000, settings={"clips": (_WIDE_CLIP,), "wide": (0,)})
+    federation = Federation(3, parameters=4000, settings={"clips": (WIDE_CLIP,), "wide": (0,)})
     for update in federation.updates.values():
         update[:] = 0
     federation.run()
@@ -52,7 +52,7 @@ def test_every_word_of_a_wide_element_is_masked():
 
 
 def test_a_sum_does_not_show_how_its_value_was_divided_among_the_sites():
-    config = Federation(3).config(sizes=(1,), clips=(_WIDE_CLIP,), wide=(0,))
+    config = Federation(3).config(sizes=(1,), clips=(WIDE_CLIP,), wide=(0,))
 
     def total(*fields):
         vectors = [np.frombuffer(bytes(4 * config.narrow_length) + n.to_bytes(12, "little"), "<u4") for n in fields]
@@ -64,7 +64,7 @@ def test_a_sum_does_not_show_how_its_value_was_divided_among_the_sites():
 
 
 def test_the_low_bits_of_a_large_value_hide_a_small_one():
-    config = Federation(3).config(sizes=(4000,), clips=(_WIDE_CLIP,), wide=(0,))
+    config = Federation(3).config(sizes=(4000,), clips=(WIDE_CLIP,), wide=(0,))
     encoded = wide_encoding.encode(config, np.full(4000, 1e9, np.float32), 1.0, os.urandom)
     bits = np.unpackbits(encoded.view(np.uint8), bitorder="little").reshape(-1, 96)
     assert np.abs(bits[:, :59].mean(axis=0) - 0.5).max() < 0.06  # bit 59 is worth 64, the spacing of float32 at 1e9
@@ -78,7 +78,7 @@ def test_the_low_bits_of_a_large_value_hide_a_small_one():
 def test_the_upload_of_a_resnet_grows_by_less_than_two_percent(parameters, statistics):
     federation, sizes = Federation(3), (parameters, statistics)
     before = federation.config(sizes=sizes, clips=(1.0, 1.0))
-    assert federation.config(sizes=sizes, clips=(1.0, _WIDE_CLIP), wide=(1,)).length < 1.02 * before.length
+    assert federation.config(sizes=sizes, clips=(1.0, WIDE_CLIP), wide=(1,)).length < 1.02 * before.length
     assert b"wide" not in before.encode()
 
 

@@ -21,7 +21,7 @@ from fl.causes import Cause
 from fl.config import to_dict
 from fl.errors import StorageError, TaskError
 from fl.policy.owner_policy import OPEN
-from fl.protocol.operations import Train, _TrainBaseline
+from fl.protocol.operations import Train, TrainBaseline
 from fl.protocol.site_state import StateRef
 from fl.tasks import Site, SiteState, Task, TrainingConfig, current_site
 from fl.tasks.interface.baseline_config import BaselineSection
@@ -231,7 +231,7 @@ def test_a_task_may_stage_more_than_2_gib():
 
 def test_a_baseline_keeps_its_state_on_disk_and_apart(store):
     def train_baseline(through):
-        operation = _TrainBaseline(settings=to_dict(BaselineSection(rounds=9)), through=through, schedule_rounds=9)
+        operation = TrainBaseline(settings=to_dict(BaselineSection(rounds=9)), through=through, schedule_rounds=9)
         worker = Worker(Counting(), TrainingConfig(), Site("a"), policy=OPEN, store=store)
         return worker.answer(operation.request(round=1, attempt=1, seed=1), MODEL, state=ref_before(2))
 

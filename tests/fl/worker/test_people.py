@@ -153,7 +153,7 @@ def test_a_site_checks_its_own_cells_if_the_centre_counts_no_people(tmp_path, mo
 
 def test_a_request_carries_the_output_control():
     job = records.RunFileJob(request=Ping().request(round=0, attempt=1, seed=1), task=GLM, training={})
-    assert [records._read_min_cell(records.encode_job(job, None, min_cell=it)) for it in (3, None)] == [3, None]
+    assert [records.read_min_cell(records.encode_job(job, None, min_cell=it)) for it in (3, None)] == [3, None]
 
 
 def ask(path, operation, ids, *, others=40, fraction=0, **training):

@@ -109,7 +109,7 @@ def answer(directory, request, model, restriction=""):
 
 
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
-    baselines = set(operations._BASELINE_OPERATIONS)  # kinds of Personalise
+    baselines = set(operations.BASELINE_OPERATIONS)  # kinds of Personalise
     steps = set(operations._INITIAL_STEPS)  # in tests/fl/workflows/test_initial_model.py
     assert steps <= request_checks.RULES.keys()
     assert sorted(it.__name__ for it in request_checks.RULES.keys() - baselines - steps) == OPERATIONS

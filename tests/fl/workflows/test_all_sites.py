@@ -14,11 +14,11 @@ from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state
 from fl.protocol.operations import (
     QUESTION,
+    CompareBaseline,
     Evaluate,
     EvaluatePersonalised,
     Personalise,
-    _CompareBaseline,
-    _TrainBaseline,
+    TrainBaseline,
     operation_of,
 )
 from fl.protocol.port import Failure, Reply
@@ -54,8 +54,8 @@ def is_last_evaluation(request):
 
 STEPS = {
     "evaluation": is_last_evaluation,
-    "training": is_a(_TrainBaseline),
-    "comparison": is_a(_CompareBaseline),
+    "training": is_a(TrainBaseline),
+    "comparison": is_a(CompareBaseline),
     "intervals": is_query("intervals"),
     "differences": is_query("baseline differences"),
 }
@@ -339,7 +339,7 @@ def test_sites_whose_training_windows_alternate_finish_their_baselines(tmp_path)
 
     def outside_window(site, request):
         day, passed_s = divmod(federation.time.clock.wall(), DAY_S)
-        if is_a(_TrainBaseline | _CompareBaseline)(request) and (site == "site-2") == (day % 2 == 0):
+        if is_a(TrainBaseline | CompareBaseline)(request) and (site == "site-2") == (day % 2 == 0):
             until_s = federation.time.clock.wall() - passed_s + DAY_S
             return Failure(
                 code="refused", reason="outside its training window", until_s=until_s, cause=Cause.TRAINING_WINDOW

@@ -9,7 +9,7 @@ from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.metrics.estimates import TOO_FEW
 from fl.metrics.pooled import FEW_SITES
-from fl.protocol.operations import _TRAIN_BASELINE, QUESTION
+from fl.protocol.operations import QUESTION, TRAIN_BASELINE
 from fl.runfile import RunConfig
 from fl.tasks.personalisation.site import RESULT
 from tests.support.evidence import LISTED_HOLDOUT, TABLES, Federation, table
@@ -74,7 +74,7 @@ def test_the_centre_gets_the_weighted_mean_of_the_paired_differences_by_patient(
 
 @pytest.mark.guarantee
 def test_no_local_model_leaves_its_site(plain):
-    replies = [reply for reply in plain.sites.seen if _TRAIN_BASELINE in reply.request.options]
+    replies = [reply for reply in plain.sites.seen if TRAIN_BASELINE in reply.request.options]
     assert len(replies) == 6
     assert all((reply.arrays, reply.metrics, reply.num_examples) == (None, {}, 0) for reply in replies)
 
@@ -170,7 +170,7 @@ def test_a_resumed_baseline_gives_the_same_result(plain, tmp_path):
     federation = Federation(tmp_path)
 
     def crash(reply):
-        if reply.request.options.get(_TRAIN_BASELINE, {}).get("through") == 2 and reply.site == "site-2":
+        if reply.request.options.get(TRAIN_BASELINE, {}).get("through") == 2 and reply.site == "site-2":
             raise Killed
         return reply
 

@@ -45,7 +45,7 @@ class Waiting(SiteSimulator):
 
 
 class Overlapping(Waiting):
-    def _keep_open(self, request):
+    def keep_open(self, request):
         pass
 
 

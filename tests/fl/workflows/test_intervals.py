@@ -10,7 +10,7 @@ from statsmodels.stats.proportion import proportion_confint
 from fl.metrics import estimates
 from fl.queries import Evaluation
 from fl.queries.intervals import SquaredInfluences
-from fl.report.result import _intervals_of, margins
+from fl.report.result import intervals_of, margins
 from tests.support import r_references
 from tests.support.evidence import Federation
 from tests.support.rounds.hospitals import answer
@@ -50,7 +50,7 @@ def evaluate(folder, *, group=None, metrics=("auroc",), models=MODELS, **tables)
     assert federation.run().status == "completed"
     found = answer(federation.journal)
     assert margins(found["models"][0]) == {}
-    return _intervals_of(found)
+    return intervals_of(found)
 
 
 @pytest.mark.parametrize("tables", [{}, {"secagg": {}}], ids=["plain", "secure"])

@@ -14,7 +14,7 @@ from fl.journal.checkpoint import model_path
 from fl.metrics import pooled
 from fl.metrics.estimates import SMALL_MATRIX
 from fl.queries.intervals import SquaredInfluences
-from fl.report.result import _intervals_of
+from fl.report.result import intervals_of
 from fl.report.summary import summarise
 from fl.workflows.analytics import RESULT
 from server.gates import verdicts
@@ -176,7 +176,7 @@ def with_matrix(folder, matrix, secagg):
         secagg=secagg,
     )
     seen = [reply for reply in sites.sites.seen if reply.release and reply.release.request == "query intervals"]
-    return found["models"][0], _intervals_of(found).models[0], seen
+    return found["models"][0], intervals_of(found).models[0], seen
 
 
 @pytest.mark.guarantee

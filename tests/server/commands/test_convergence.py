@@ -65,7 +65,7 @@ class Site:
 
     def accept(self):
         (model,) = read_overview(self.home).models
-        owner._request_acceptance(self.home, model, model.candidate, is_running=False)
+        owner.request_acceptance(self.home, model, model.candidate, is_running=False)
 
     @property
     def model(self):

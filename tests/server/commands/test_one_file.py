@@ -170,13 +170,13 @@ def test_the_start_up_outlasts_unanswered_calls_but_not_crashes(tmp_path, monkey
         return True
 
     with Group() as group:
-        supervisor._wait(group, ask, "the start", lines.append, 0)
+        supervisor.wait(group, ask, "the start", lines.append, 0)
         assert (answers, lines.count("no answer; still waiting")) == ([], 1)
         assert lines[0].startswith("the start is slow")
         argv = [sys.executable, "-S", "-c", "1 / 0"]
         group.start("broken", argv, env={}, log=tmp_path / "log", restart=Restart(most_deaths=1))
         with pytest.raises(ProcessError, match="broken"):
-            supervisor._wait(group, ask, "the start", lines.append)
+            supervisor.wait(group, ask, "the start", lines.append)
 
 
 def test_every_run_command_reads_a_simulation_or_says_why_not(fl, tmp_path):

@@ -16,5 +16,5 @@ def test_the_delay_comes_from_the_header_and_not_from_the_hint(monkeypatch):
             raise error_from_response("https://centre.invalid", response)
         return name
 
-    assert retention._within_rate_limit(delete, "trial") == "trial"
+    assert retention.within_rate_limit(delete, "trial") == "trial"
     assert delays_s == [7]

@@ -180,7 +180,7 @@ def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_ro
     assert federation.held_out(stored) == federation.held_out(warm) == old_rows
     model = federation.train(WARDS, **FOUND)
     assert rows_compared(federation, model, stored) == len(old_rows & federation.held_out(**WARDS)) < len(old_rows)
-    of_pipeline = federation.train(plan._with_split_of(RunConfig.from_dict(model.run_file), stored).task, **FOUND)
+    of_pipeline = federation.train(plan.with_split_of(RunConfig.from_dict(model.run_file), stored).task, **FOUND)
     assert federation.held_out(of_pipeline) == old_rows
     assert rows_compared(federation, of_pipeline, stored) == len(old_rows)
 
@@ -380,7 +380,7 @@ def test_without_a_baseline_the_comparison_needs_no_run_and_passes(baseline):
 
 @pytest.mark.parametrize("name", registry.BUILT_IN)
 def test_every_model_option_is_an_option_of_its_task_and_none_is_a_path(name):
-    fields = {field.name: field for field in dataclasses.fields(registry._import(registry.BUILT_IN[name]))}
+    fields = {field.name: field for field in dataclasses.fields(registry.import_class(registry.BUILT_IN[name]))}
     assert all("Path" not in fields[key].type for key in comparison.model_options({"name": name, "group": "id"}))
 
 

@@ -281,7 +281,7 @@ def test_a_promoted_model_is_evaluated_after_a_restore_without_journals(centre, 
 def test_a_watching_releaser_imports_the_updated_module(laptop):
     for width in (1, 2):
         (laptop / "slopes.py").write_text(TASK.replace("Linear(1, 1)", f"Linear(1, {width})"))
-        config = PipelineConfig.from_dict(uploads._with_code_digests(json.dumps(definitions(laptop)["p"])))
+        config = PipelineConfig.from_dict(uploads.with_code_digests(json.dumps(definitions(laptop)["p"])))
         with _verified_code(config, laptop) as code:
             assert fl.tasks.create("slopes:task", {}, search_path=str(code)).model().out_features == width
 
@@ -344,10 +344,10 @@ def test_a_project_keeps_its_bundle_after_edits_and_a_restore(centre, ada, lapto
     else:
         name = centre.actions.runs.submit(ROOT, config.to_dict(), beside=laptop)
     (laptop / "settings/slope.yaml").unlink()
-    assert build_app(centre.home.runs / name) == signing._task_bundle(files)
+    assert build_app(centre.home.runs / name) == signing.task_bundle(files)
     backup.write(centre.home, tmp_path / "backup", journals="all")
     backup.restore(tmp_path / "backup", restored := Home(tmp_path / "restored"))
-    assert build_app(restored.runs / name) == signing._task_bundle(files)
+    assert build_app(restored.runs / name) == signing.task_bundle(files)
 
 
 def test_requirements_are_not_dropped_from_an_upload_without_a_manifest(ada):

@@ -385,8 +385,8 @@ def test_nodes_are_registered_again_when_superlink_has_lost_them(centre):
 
 def test_a_slow_start_from_standby_is_not_reported_as_a_failure(centre):
     centre.superlink.reachable = False
-    centre.home._standby.parent.mkdir(exist_ok=True)
-    centre.home._standby.touch()
+    centre.home.standby.parent.mkdir(exist_ok=True)
+    centre.home.standby.touch()
     members.join(centre, "berlin")
     assert centre.apply() == ["nodes will be synchronised later: the centre was in standby"]
 

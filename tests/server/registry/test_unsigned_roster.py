@@ -42,7 +42,7 @@ class Centre:
             session.execute(update(Site).values(seen_s=time.time(), report=json.dumps(control_planes.REPORT)))
 
     def sign(self):
-        draft = self.rosters._draft(self.rosters.current(), self.registrar.registry.identities())
+        draft = self.rosters.draft(self.rosters.current(), self.registrar.registry.identities())
         roster = dataclasses.replace(draft, version=draft.version + 1, expires_s=draft.issued_s + 30 * DAY_S)
         self.actions.server.install_roster(OPERATOR, sign_roster(roster, self.signer))
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fl.errors import InputError, StorageError
-from fl.flower.wire.control import _FailedError
+from fl.flower.wire.control import FailedError
 from server.scheduler.loop import MAX_CRASHES
 from tests.support.play import ADA, SERVER_ERROR, Play
 
@@ -52,7 +52,7 @@ def test_a_server_error_for_one_run_does_not_delay_the_others(play):
     play.tick()
     play.actions.runs.stop(ADA, stopped)
     play.app(other).end()
-    with play.superlink.failing("stop", SERVER_ERROR), pytest.raises(_FailedError):
+    with play.superlink.failing("stop", SERVER_ERROR), pytest.raises(FailedError):
         play.tick()
     assert play.run(other).state == "completed"
     play.tick()

@@ -380,7 +380,7 @@ def test_the_status_says_what_an_app_waits_for(play):
     name, app = running(play)
 
     def row_after(**fields):
-        app.journal.append(events._RunWaiting(**fields))
+        app.journal.append(events.RunWaiting(**fields))
         play.tick()
         run = play.run(name)
         with play.store.read() as session:

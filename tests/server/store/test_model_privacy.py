@@ -51,7 +51,7 @@ def check_models(centre, root, expected):
             numbers = session.scalars(select(Model.number).where(Model.round == 2).order_by(Model.run)).all()
         del numbers[3]
         for number, epsilon in zip(numbers, [*expected, None], strict=True):
-            trained = model_export._download(client, str(number), None, root / "download.safetensors")
+            trained = model_export.download(client, str(number), None, root / "download.safetensors")
             stated = (client.model_card(str(number)).privacy.epsilon, export._lineage(trained)["epsilon"])
             assert stated == pytest.approx((epsilon, epsilon), abs=1e-4)
             page = http.get(f"/models/{number}", headers={"accept": "text/html"}).text

@@ -39,7 +39,7 @@ def test_every_output_marks_both_levels(tmp_path, capsys):
     paper = tmp_path / "paper"
     with Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=http._transport) as client:
         run_client.show(client, "trial", as_json=False)
-        exports._write_report(client, [client.run("trial")], None, paper, as_json=False)
+        exports.write_report(client, [client.run("trial")], None, paper, as_json=False)
         dashboard = http.get("/runs/trial").text
         table = http.get("/runs/trial/result.csv?table=model.subgroups").text
     control_plane.store.close()

@@ -85,7 +85,7 @@ def centre(tmp_path_factory, store_backend):
 @pytest.fixture(scope="module")
 def paper(centre, tmp_path_factory):
     folder = tmp_path_factory.mktemp("export") / "paper"
-    exports._write_report(centre.client, [centre.client.run("trial")], None, folder, as_json=False)
+    exports.write_report(centre.client, [centre.client.run("trial")], None, folder, as_json=False)
     return folder
 
 
@@ -143,7 +143,10 @@ def test_the_figures_have_labels_tests_and_exact_counts_as_text(centre, paper):
 def test_a_curve_holds_no_value_across_a_merged_period(centre):
     found = centre.result.parts["curves"].data
     rows = analysis_charts.survival_groups(found)[0]["1"]
-    assert analysis_charts._outline(found, rows, "survival") == [(0, 1), *((it["time"], it["survival"]) for it in rows)]
+    assert analysis_charts.curve_corners(found, rows, "survival") == [
+        (0, 1),
+        *((it["time"], it["survival"]) for it in rows),
+    ]
 
 
 def test_the_methods_paragraph_states_what_was_done(paper):
@@ -173,7 +176,7 @@ def test_labels_change_without_a_run_and_raw_tables_keep_their_names(centre, tmp
 def test_hostile_labels_stay_text(centre):
     columns = dict(zip(("sex", "treated", "time", "stage", "age", "bmi", "died", "marker"), HOSTILE, strict=True))
     found = centre.result.data | {"labels": {"columns": columns, "levels": {"sex": {"f": HOSTILE[4]}}}}
-    html = page._render("paper_page.html", name="trial", found=found)
+    html = page.render_template("paper_page.html", name="trial", found=found)
     assert ("<img" in html, "<script>alert" in html, "\x1b" in str(AnalysisResult(found))) == (False, False, False)
     assert HOSTILE[0] in texts(figures.draw(labels.labelled(labels.parts(found)["model"]), "subgroups", "svg"))
     rows = [row for _, make in _analysis_files(found)["csv"] for row in csv.reader(make(None).splitlines())]

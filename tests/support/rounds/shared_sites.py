@@ -144,7 +144,7 @@ class Run:
         except Exception as err:
             self.error = err
         finally:
-            self._withdraw(self.fleet.sites)
+            self.withdraw(self.fleet.sites)
             self.ended_s = self.fleet.now_s
             self.fleet.turn.release()
 
@@ -172,10 +172,10 @@ class Run:
             else:
                 yield self.tasks._reply(name, self.tasks.sites[name], message.request, message.arrays)
 
-    def _states(self, sites):
+    def states(self, sites):
         return {site.name: site.state_of(message) for site, message in self._messages(sites)}
 
-    def _withdraw(self, sites, *, superseded_for_s=None):
+    def withdraw(self, sites, *, superseded_for_s=None):
         for site, message in self._messages(sites):
             if superseded_for_s is None or message.superseded_s + superseded_for_s <= self.fleet.now_s:
                 site.remove(message)

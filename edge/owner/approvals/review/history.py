@@ -35,7 +35,7 @@ def related(home: Home, entry: Entry) -> list[Earlier]:
 
     The most similar code is first, and otherwise the latest decision.
     """
-    others = {other.scope.digest: other for other in (*store._remembered(home), *store.entries(home))}
+    others = {other.scope.digest: other for other in (*store.remembered(home), *store.entries(home))}
     others.pop(entry.scope.digest, None)
     shares = study_code.resembling(home, entry, (other for other in others.values() if other.is_blocked))
     decided = [other for other in others.values() if other.decision]

@@ -62,7 +62,7 @@ def check_budget(home: Home, policy: Policy, scope: Scope, dataset: Dataset) -> 
     cost = Cost.of(declared.epsilon, declared.delta, answers=1)
     charge = Charge(run="", round=1, rho=cost.rho, answers=1, protects=declared.protects, terms="", question="")
     ledger = policy.privacy.ledger(ledger_path(home.secagg, dataset.population))
-    ledger._check(ledger.read(), charge)  # unlike ``check``, this needs no directory and writes no checkpoint
+    ledger.check_against(ledger.read(), charge)  # unlike ``check``, this needs no directory and writes no checkpoint
 
 
 def _main_request(

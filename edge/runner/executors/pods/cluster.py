@@ -126,7 +126,7 @@ class Cluster:
             return None
         return list(answer.get("items") or ())
 
-    def _version(self) -> tuple[int, int]:
+    def version(self) -> tuple[int, int]:
         """Return the major and minor version of Kubernetes, or zeros if it is unknown."""
         answer = self._object("GET", "/version", retry_for_s=0)
         match = re.match(r"v(\d+)\.(\d+)", answer.get("gitVersion", ""))

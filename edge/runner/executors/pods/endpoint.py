@@ -77,7 +77,7 @@ class PodJob:
     """Monotonic time at which a block of one of its files was last sent or received."""
     outcome: dict[str, Any] | None = None
     is_withdrawn: bool = False
-    _heartbeats: Heartbeats = dataclasses.field(default_factory=Heartbeats, init=False)
+    heartbeats: Heartbeats = dataclasses.field(default_factory=Heartbeats, init=False)
 
     def destination(self, name: str) -> Path | None:
         """Return where an upload is stored; ``None`` if the pod may not upload it."""
@@ -334,7 +334,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if name == "outcome":
             session.close_job(job, payload)
         elif name == "alive":
-            job._heartbeats.receive(payload)
+            job.heartbeats.receive(payload)
         self._json(200 if name in ("outcome", "alive") else 404)
 
     def _authenticate(self) -> PodSession | None:

@@ -446,7 +446,7 @@ class PodExecutor:
         finally:
             pod.session.withdraw()
             self.gpu_s += self._gpu_s(pod, job, outcome)
-            self._monitor.log_output(job._heartbeats.take_output() + str((job.outcome or {}).get("output") or ""))
+            self._monitor.log_output(job.heartbeats.take_output() + str((job.outcome or {}).get("output") or ""))
 
     def _gpu_s(self, pod: Pod, job: PodJob, outcome: TaskOutcome | None) -> float:
         """Return an attempt's GPU time. A dedicated GPU counts whether or not the task has used it."""

@@ -114,14 +114,14 @@ class Monitor:
         offered = time.monotonic()
         poll_at = offered + timing.POLL_STARTING_S
         image_bad_since: float | None = None
-        report_progress = progress.throttled(lambda: task.on_progress(job._heartbeats.fraction))
+        report_progress = progress.throttled(lambda: task.on_progress(job.heartbeats.fraction))
         while job.outcome is None:
             pod.session.wait(job, timing.TICK_S)
             self._launcher.check_handshake(pod)
             self._launcher.note_isolation(pod)
-            self.log_output(job._heartbeats.take_output())
+            self.log_output(job.heartbeats.take_output())
             task.beat()
-            if job._heartbeats.is_running:
+            if job.heartbeats.is_running:
                 report_progress()
             if job.taken_at is not None:
                 self.shortages.largest_started = max(self.shortages.largest_started, pod.kind)

@@ -16,7 +16,7 @@ from edge.runner.executors.pods.cluster import Cluster
 from edge.runner.executors.pods.config import PodConfig
 from edge.runner.executors.pods.failures import PodProblem
 from edge.runner.executors.pods.pod import Kind
-from edge.runner.executors.pods.sizing import _parse as parse_amount
+from edge.runner.executors.pods.sizing import parse as parse_amount
 from edge.status.devices import is_gpu
 from fl.errors import FLError
 
@@ -73,7 +73,7 @@ class Shortages:
         with contextlib.suppress(FLError):  # the last answer stays
             self._nodes = self._cluster.allocatable(self._config.node_selector)
             if self._nodes is None:
-                self._version = self._cluster._version()
+                self._version = self._cluster.version()
 
 
 def _fits_quota(refusal: str) -> bool:

@@ -59,7 +59,7 @@ class Sizer:
     def small_requests(self) -> Requests:
         """Return the requests of a pod that reads no data, which never exceed the configured ones."""
         configured = self._config.requests
-        lower = {name: amount for name, amount in _SMALL.items() if _parse(amount) < self._amount(configured, name)}
+        lower = {name: amount for name, amount in _SMALL.items() if parse(amount) < self._amount(configured, name)}
         return {**configured, **lower}
 
     def record(self, step: RunStep, requests: Requests, *, memory_mib: float, cpu_s: float, busy_s: float) -> None:
@@ -93,7 +93,7 @@ class Sizer:
 
     def _amount(self, requests: Requests, name: str) -> float:
         """Return a request in cores or bytes. Kubernetes uses the limit for a missing request."""
-        return _parse(requests.get(name) or self._config.limits.get(name))
+        return parse(requests.get(name) or self._config.limits.get(name))
 
     def _recommend(self, usage: RunUsage) -> dict[str, str]:
         """Return the recommended requests, capped at the limit or, without a limit, at the configured request."""
@@ -103,7 +103,7 @@ class Sizer:
         memory_mib = _round_up(usage.peak_memory_mib * (1 + MEMORY_MARGIN), MEMORY_STEP_MIB, MIN_MEMORY_MIB)
         ceilings = {**self._config.requests, **self._config.limits}
         return {
-            name: min(ceilings[name], needed, key=_parse)
+            name: min(ceilings[name], needed, key=parse)
             for name, needed in (("cpu", f"{cpu_milli}m"), ("memory", f"{memory_mib}Mi"))
             if name in ceilings
         }
@@ -115,7 +115,7 @@ class Sizer:
             return f"keeps the configured requests, because {usage.reverted}"
         if not config.auto_size:
             return "not applied, because auto_size is off"
-        if all(self._amount(config.requests, name) == _parse(config.limits.get(name)) > 0 for name in RESOURCES):
+        if all(self._amount(config.requests, name) == parse(config.limits.get(name)) > 0 for name in RESOURCES):
             return "not applied, because the pods would lose the Guaranteed QoS class"
         return f"applied after {MIN_ROUNDS} rounds" if usage.rounds < MIN_ROUNDS else ""
 
@@ -139,7 +139,7 @@ def _round_up(value: float, step: int, minimum: int) -> int:
     return max(minimum, step * math.ceil(value / step))
 
 
-def _parse(quantity: str | None) -> float:
+def parse(quantity: str | None) -> float:
     """Parse a Kubernetes quantity. Return 0 for a missing one, or an invalid one, which the API server reports."""
     try:
         return float(parse_quantity(quantity or "0"))  # type: ignore[no-untyped-call]

@@ -26,7 +26,7 @@ from edge.runner.executors.interface import Execution
 from edge.runner.executors.warm import progress
 from edge.runner.executors.warm.channel import Channel
 from edge.runner.executors.warm.exchange import Exchange, TamperingError
-from edge.runner.executors.warm.limits import Watch, _pidfd_open
+from edge.runner.executors.warm.limits import Watch, pidfd_open
 from edge.runner.executors.warm.loaded_processes import Process, Waiting
 from edge.runner.executors.warm.place import Place
 from edge.runner.executors.warm.sandbox import Needs, Sandbox, script_access_in_pod
@@ -523,7 +523,7 @@ def _end(process: Process, grace_s: float) -> None:
 def _pidfd(pid: int) -> int:
     """Return a descriptor that is readable once a process has exited."""
     try:
-        return _pidfd_open(pid)
+        return pidfd_open(pid)
     except OSError as err:
         if err.errno not in (errno.ESRCH, errno.EINVAL, errno.ENOENT):
             raise

@@ -31,7 +31,7 @@ def reseeded(before: random_state.States, after: random_state.States) -> list[st
 
 def digests(states: random_state.States) -> dict[str, str]:
     """Return a digest of each state."""
-    return {name: seeds._digest(state) for name, state in states.items()}
+    return {name: seeds.digest(state) for name, state in states.items()}
 
 
 def evidence(states: random_state.States) -> dict[str, Any]:

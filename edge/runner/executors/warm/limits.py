@@ -229,7 +229,7 @@ def resident_mib(pid: int) -> int:
     return process_family.resident_bytes(pid) // MIB
 
 
-def _pidfd_open(pid: int) -> int:
+def pidfd_open(pid: int) -> int:
     """As ``os.pidfd_open``, which conda-forge's Python 3.11 lacks because it is built with old kernel headers."""
     descriptor: int = _libc.syscall(_SYS_PIDFD_OPEN, pid, 0)
     if descriptor < 0:

@@ -70,7 +70,7 @@ def import_app(load: Callable[[], object]) -> random_state.States:
         os.waitpid(pid, 0)
     if second_import is None:
         raise RuntimeError("it seeds a random generator at import, and a second import failed")
-    return {name: state for name, state in states.items() if second_import.get(name) == _digest(state)}
+    return {name: state for name, state in states.items() if second_import.get(name) == digest(state)}
 
 
 def _import_again(load: Callable[[], object], start: BinaryIO, result: BinaryIO) -> NoReturn:
@@ -81,7 +81,7 @@ def _import_again(load: Callable[[], object], start: BinaryIO, result: BinaryIO)
             time.sleep(REIMPORT_DELAY_S)
             random_state.reseed()
             load()
-            digests = {name: _digest(state) for name, state in random_state.capture().items()}
+            digests = {name: digest(state) for name, state in random_state.capture().items()}
             result.write(json.dumps(digests).encode() + b"\n")
             result.flush()
     finally:
@@ -97,7 +97,7 @@ def _seed_markers() -> dict[str, Any]:
     return markers
 
 
-def _digest(state: Any) -> str:
+def digest(state: Any) -> str:
     parts = state if isinstance(state, tuple) else (state,)
     plain = [part.tolist() if hasattr(part, "tolist") else part for part in parts]
     return hashlib.sha256(repr(plain).encode()).hexdigest()

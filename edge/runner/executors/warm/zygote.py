@@ -89,7 +89,7 @@ class Zygote:
 
     def watch(self, pid: int) -> None:
         """Register a child process."""
-        self._children[pid] = limits._pidfd_open(pid)
+        self._children[pid] = limits.pidfd_open(pid)
 
     def _import(self, order: dict[str, Any], _: list[int]) -> None:
         gc.disable()  # imports make many objects and little garbage

@@ -26,15 +26,15 @@ from flwr.app import Context, RecordDict
 from fl.errors import JournalError, RunError
 from fl.flower.apps import app_copy
 from fl.flower.apps.confinement import confined_child, confined_wire
-from fl.flower.apps.confinement.confined_calls import _SCRATCH, GridService
+from fl.flower.apps.confinement.confined_calls import SCRATCH_DIRECTORY, GridService
 from fl.flower.apps.grid import AppGrid
-from fl.journal.app_run import _KEPT_FILES, BUNDLE, FILES
+from fl.journal.app_run import BUNDLE, FILES, KEPT_FILES
 from fl.system.confinement import centre_confinement, quotas
 from fl.system.confinement.confined_memory import ContainerGuard
 from fl.system.files.file_errors import reading, writing
-from fl.workflows.confined import _load_cpu_limit, load_grants
+from fl.workflows.confined import load_cpu_limit, load_grants
 
-SCRATCH = _SCRATCH
+SCRATCH = SCRATCH_DIRECTORY
 """The child's temporary files while it runs. They are below ``REPLAY``, which backups leave out."""
 CHANNELS = 32
 """How many of the app's threads can be in a Grid call at once."""
@@ -81,9 +81,9 @@ def run_confined(
     with reading(directory / BUNDLE, JournalError, hint="submit the app again"):
         bundle = (directory / BUNDLE).read_bytes()
     limits = limits or Limits()
-    if (kept := directory / _KEPT_FILES).exists():  # an app could otherwise gain another quota with each crash
+    if (kept := directory / KEPT_FILES).exists():  # an app could otherwise gain another quota with each crash
         with writing(kept):
-            quotas._trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
+            quotas.trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
         stack.callback(app_copy.remove_sources, bundle, files)  # after the child has ended
@@ -115,7 +115,7 @@ def run_confined(
                 output=output[1],
                 pass_fds=[descriptor for channel in channels for descriptor in channel],
                 variables=_VARIABLES,
-                cpu_limit_s=_load_cpu_limit(directory),
+                cpu_limit_s=load_cpu_limit(directory),
             )
             supervisor = _Supervisor(stack.enter_context(child), service, (files, scratch), limits)
             parent_ends.pop_all()  # from here on, the thread that uses a pipe closes it
@@ -172,7 +172,7 @@ class _Supervisor:
             for thread in threads:
                 thread.join()
         if self._exceeds_disk_quota():
-            quotas._trim(self._directories[0], max_bytes=self._limits.disk_bytes, max_entries=self._limits.files)
+            quotas.trim(self._directories[0], max_bytes=self._limits.disk_bytes, max_entries=self._limits.files)
             raise self._disk_error()
         if guard.error:  # not a crash, because a restart would fill the container again
             raise RunError(guard.error.message, hint=guard.error.hint)

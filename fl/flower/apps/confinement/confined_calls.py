@@ -18,7 +18,7 @@ from fl.flower.apps.confinement.confined_secagg import SecureRounds
 from fl.flower.apps.confinement.confined_wire import Call, InvalidCallError
 from fl.flower.apps.grid import AppGrid, Observation
 from fl.journal.app_run import FILES, REPLAY
-from fl.system.confinement.centre_confinement import _create_link
+from fl.system.confinement.centre_confinement import create_link
 
 MAX_OPEN_WAITS = 10_000
 MAX_METRICS_BYTES = 1024**2
@@ -27,7 +27,7 @@ MAX_REASON_CHARS = 1000
 
 _KINDS = typing.get_args(typing.get_type_hints(Observation)["kind"])
 _KEPT_ERRORS = 64
-_SCRATCH = Path(REPLAY, "scratch")
+SCRATCH_DIRECTORY = Path(REPLAY, "scratch")
 
 
 class GridService:
@@ -49,7 +49,7 @@ class GridService:
         self._waits: dict[int, Iterator[Message]] = {}
         self._errors: collections.deque[tuple[int, Exception]] = collections.deque(maxlen=_KEPT_ERRORS)
         secure = SecureRounds(grid, journal_directory)
-        scratch, files = journal_directory / _SCRATCH, journal_directory / FILES
+        scratch, files = journal_directory / SCRATCH_DIRECTORY, journal_directory / FILES
         self._handlers: dict[str, Callable[[Call], object]] = {
             "get_nodes": lambda _: list(grid.get_nodes()),
             "push_messages": self._push_messages,
@@ -64,7 +64,7 @@ class GridService:
             "wants_snapshot": lambda _: grid.wants_snapshot(),
             "save_snapshot": lambda call: grid.save_snapshot(call.blob()),
             "load_snapshot": lambda _: grid.load_snapshot(),
-            "symlink": lambda call: _create_link(call.get("target", str), scratch, files),
+            "symlink": lambda call: create_link(call.get("target", str), scratch, files),
             "returned": self._returned,
             "failed": self._failed,
         }

@@ -26,7 +26,7 @@ from fl.flower.apps import app_copy
 from fl.flower.apps.confinement import confined_secagg, confined_wire
 from fl.flower.apps.grid import AppGrid, Observation, SecureRound, SecureSum
 from fl.flower.apps.process import failure_reason, run_app
-from fl.flower.wire.app_messages import _check_ttls, content_to_bytes
+from fl.flower.wire.app_messages import check_ttls, content_to_bytes
 from fl.flower.wire.messages import identify
 from fl.system.confinement import stdlib
 
@@ -113,7 +113,7 @@ class ProxyGrid(AppGrid):
 
     def _send(self, name: str, messages: Sequence[Message], **fields: Any) -> Any:
         """Make a call with messages, and give them the metadata, and so the object ids, of the parent's copies."""
-        _check_ttls(messages)
+        check_ttls(messages)
         encoded, blobs = confined_wire.encode_messages(messages)
         sent, result = self.call(name, blobs, messages=encoded, **fields)
         for message, metadata in zip(messages, sent, strict=True):

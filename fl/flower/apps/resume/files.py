@@ -16,7 +16,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from fl.journal.app_run import _EARLIER_FILES, _KEPT_FILES, FILES, REPLAY
+from fl.journal.app_run import EARLIER_FILES, FILES, KEPT_FILES, REPLAY
 from fl.system.confinement import quotas
 from fl.system.files import sync_directory, write_atomic
 from fl.system.files.file_errors import writing
@@ -51,7 +51,7 @@ class _Budget:
 @contextlib.contextmanager
 def starting_empty(run: Path) -> Iterator[None]:
     """Set the run's files aside, and put them back if the block raises before the app has caught up."""
-    files, earlier = run / FILES, run / _EARLIER_FILES
+    files, earlier = run / FILES, run / EARLIER_FILES
     with writing(files):
         files.mkdir(exist_ok=True)
         if earlier.exists():  # the last replay was interrupted too
@@ -80,19 +80,19 @@ def discard_earlier(run: Path, *, is_complete: bool = False) -> None:
 
     Until the app is complete, a file counts as written again only if the new one starts with its whole content.
     """
-    with writing(run / _KEPT_FILES):
-        if (run / _EARLIER_FILES).exists():
-            _keep(run / _EARLIER_FILES)
+    with writing(run / KEPT_FILES):
+        if (run / EARLIER_FILES).exists():
+            _keep(run / EARLIER_FILES)
     _prune(run, is_complete=is_complete)
 
 
 def _keep(directory: Path) -> None:
-    (kept := directory.with_name(_KEPT_FILES)).mkdir(exist_ok=True)
+    (kept := directory.with_name(KEPT_FILES)).mkdir(exist_ok=True)
     directory.rename(next(path for number in itertools.count(1) if not (path := kept / str(number)).exists()))
 
 
 def _prune(run: Path, *, is_complete: bool) -> None:
-    for kept in list((run / _KEPT_FILES).glob("*")):
+    for kept in list((run / KEPT_FILES).glob("*")):
         with contextlib.suppress(OSError, RecursionError), _opened(kept) as old, _opened(run / FILES) as new:
             _remove_rewritten(old, new, is_complete=is_complete)
             kept.rmdir()
@@ -161,7 +161,7 @@ def saving(run: Path, start: int, calls: int) -> Iterator[None]:
 def restore(run: Path, start: int, calls: int) -> None:
     """Write a snapshot's files to the working directory. One whose copy failed gets the latest files."""
     copy = _copy_of(run, start, calls)
-    if (copy := copy if copy.exists() else run / _EARLIER_FILES).exists():
+    if (copy := copy if copy.exists() else run / EARLIER_FILES).exists():
         with writing(run / FILES), _opened(copy) as source, _opened(run / FILES) as target:
             listing = run / REPLAY / f"paths-{start}"
             initial = set(json.loads(listing.read_bytes())) if listing.exists() else set()

@@ -136,7 +136,7 @@ class Replay(GridLayer):
         """See ``Grid``. There is one id for each message, which is empty if the message was not accepted."""
         if not (messages := list(messages)):
             return []
-        app_messages._check_ttls(messages)  # before the recording, so that a replay raises too
+        app_messages.check_ttls(messages)  # before the recording, so that a replay raises too
         described = describe(messages)
         with self._turn():
             if entry := self._replay_send("push", described):
@@ -184,13 +184,13 @@ class Replay(GridLayer):
         if waiting:
             yield from self._wait_live(waiting, timeout)
 
-    def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
+    def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         own_ids = {inner_id: key for key in message_ids if (inner_id := self._inner_ids.get(key))}
         with self._live():
-            for inner_id, reply in self.inner._peek(own_ids, timeout_s):
+            for inner_id, reply in self.inner.peek(own_ids, timeout_s):
                 yield own_ids[inner_id], reply
 
-    def _is_replaying(self) -> bool:
+    def is_replaying(self) -> bool:
         return bool(self._recording.remaining)
 
     def observe(self, observation: Observation) -> None:
@@ -343,7 +343,7 @@ class Replay(GridLayer):
 
     def _new_ids(self, messages: Sequence[Message]) -> list[str]:
         """Return the object ids. No settled id is reused, because the recording has one outcome for each."""
-        ids, object_ids = [], app_messages._ObjectIds()
+        ids, object_ids = [], app_messages.ObjectIds()
         for message in messages:
             while (key := object_ids.of(message)) in self._used_ids and key not in self._inner_ids:
                 message.metadata.created_at += 1e-6  # or else the site would answer from its stored reply

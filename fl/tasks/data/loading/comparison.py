@@ -50,7 +50,7 @@ def is_held(dataset: Any) -> bool:
     """Whether a dataset has its examples in memory, and returns them unchanged."""
     from torch.utils.data import TensorDataset
 
-    return type(dataset) in (list, loaders._Streamed, TensorDataset)
+    return type(dataset) in (list, loaders.Streamed, TensorDataset)
 
 
 def inputs(
@@ -64,7 +64,7 @@ def inputs(
     with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
         dataset, rows = selection(data)
         has_iterator = any(isinstance(value, Iterator) for value in getattr(dataset, "__dict__", {}).values())
-        if isinstance(dataset, loaders._Stream) or has_iterator:  # it may be readable only once
+        if isinstance(dataset, loaders.Stream) or has_iterator:  # it may be readable only once
             return []
         limit = MAX_HELD_EXAMPLES if is_held(dataset) else MAX_LOADED_EXAMPLES
         limit *= scale
@@ -96,7 +96,7 @@ def _contents(dataset: Any, rows: Sequence[int]) -> Iterator[bytes]:
         with contextlib.suppress(TypeError, RuntimeError):  # it lacks the tensor's type or layout
             array = np.asarray(dataset.tensors[0])
             return (array[row].tobytes() for row in rows)
-    return (b"".join(fingerprints._contents(structure.split(dataset[row])[0])) for row in rows)
+    return (b"".join(fingerprints.contents(structure.split(dataset[row])[0])) for row in rows)
 
 
 def overlaps(training: Any, evaluation: Any, *, scale: int = 1) -> bool:
@@ -142,7 +142,7 @@ def _target_list(data: Any, count: int) -> list[bytes]:
     dataset, rows = selection(data)
     with unreported(), seeds.seeded(0), seeds.own_generators([dataset], 0):
         targets = (structure.split(dataset[row])[1] for row in sorted(rows)[:count])
-        return [hashlib.sha256(b"".join(fingerprints._contents(target))).digest() for target in targets]
+        return [hashlib.sha256(b"".join(fingerprints.contents(target))).digest() for target in targets]
 
 
 def _is_continuous(dataset: Any, rows: Sequence[int], num_compared: int) -> bool:

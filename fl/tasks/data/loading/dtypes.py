@@ -43,7 +43,7 @@ class Converter:
     def _convert(self, value: Any) -> Any:
         import torch
 
-        value = torch.tensor(value, dtype=torch.float64) if isinstance(value, float) else batches._as_tensor(value)
+        value = torch.tensor(value, dtype=torch.float64) if isinstance(value, float) else batches.as_tensor(value)
         if not torch.is_tensor(value):
             return value
         if value.is_floating_point():
@@ -73,7 +73,7 @@ def converted(task: Any, dataset: Any) -> Any:
     convert = None
     with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # training reports other errors
         blank = batches.blank(next(batches.batches(loaders.head(dataset), 1)))
-        if unusual & {getattr(leaf, "dtype", None) for leaf in batches._leaves(blank)}:
+        if unusual & {getattr(leaf, "dtype", None) for leaf in batches.leaves(blank)}:
             model = task.model().eval()
             convert = probe = Converter(model)
             probe.attempt(lambda: task.loss(model, *probe(blank)).backward())

@@ -81,7 +81,7 @@ class Batched:
         return [order[start : start + batch_size] for start in range(0, stop, batch_size)]
 
 
-class _Stream:
+class Stream:
     """An ``IterableDataset`` that is read into memory on first use."""
 
     def __init__(self, source: Any) -> None:
@@ -102,8 +102,8 @@ class _Stream:
         return self._examples[place]
 
 
-class _Streamed(list[Any]):
-    """The examples of a ``_Stream``."""
+class Streamed(list[Any]):
+    """The examples of a ``Stream``."""
 
 
 def read(task: Any, site: Any, part: str = "training") -> Any:
@@ -121,8 +121,8 @@ def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | 
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
         data = as_dataset(task, source, part)
         is_passed_on = _has_fit(task) if part == "training" else opt_in.uses(task, "evaluate")
-        if isinstance(data, Batched) and isinstance(data.dataset, _Stream) and not is_passed_on:
-            data = dataclasses.replace(data, dataset=_Streamed(data.dataset._examples))  # its __iter__ may split
+        if isinstance(data, Batched) and isinstance(data.dataset, Stream) and not is_passed_on:
+            data = dataclasses.replace(data, dataset=Streamed(data.dataset._examples))  # its __iter__ may split
     if data is not source:
         _check_people(task, site, part, data)
     if not code.is_built_in(task.train_data):
@@ -160,7 +160,7 @@ def as_dataset(task: Any, source: Any, part: str) -> Any:
         return uncounted.wrap(task, source, part, err.message)
     is_passed_on = is_for_fit or opt_in.uses(task, "site_weight" if part == "training" else "evaluate")
     if is_passed_on and isinstance(source, tuple) and data is not source:
-        return dataclasses.replace(_batched(data), source=source)
+        return dataclasses.replace(batched(data), source=source)
     return data
 
 
@@ -181,7 +181,7 @@ def augmenting(data: Any) -> list[Any]:
     """Return the objects that may augment a dataset's examples. Loaders and samplers only order them."""
     if not isinstance(data, Batched):
         return [data]
-    return [data.collate] if isinstance(data.dataset, _Stream) else [data.dataset, data.collate]  # a stream may split
+    return [data.collate] if isinstance(data.dataset, Stream) else [data.dataset, data.collate]  # a stream may split
 
 
 def _has_fit(task: Any) -> bool:
@@ -216,7 +216,7 @@ def adapt(task: Any, data: Any) -> Any:
     keys = batch_keys.of_task(task)
     if not keys or not hasattr(data, "__len__"):
         return data
-    data = _batched(data)
+    data = batched(data)
     return dataclasses.replace(data, collate=batch_keys.Selector(keys, batch_keys.own_collate(data.collate)))
 
 
@@ -229,14 +229,14 @@ def _with_collate(task: Any, data: Any) -> Any:
     elif isinstance(data, tuple) and data and all(getattr(part, "ndim", 0) for part in data):
         data = _from_arrays(data, has_collate=collate is not None)
     elif isinstance(data, IterableDataset) and hasattr(data, "__len__"):
-        data = Batched(dataset=_Stream(data), rows=range(len(source)), source=source)
+        data = Batched(dataset=Stream(data), rows=range(len(source)), source=source)
     if collate is None or not hasattr(data, "__len__"):
         return data
     if data is source and (problem := _why_not_collating(task, data)):
         warning = f"the task's collate method is not used for batches, because it {problem}; correct or rename it"
         data_warnings.warn(warning, public=warning)
         return data
-    data = _batched(data)
+    data = batched(data)
     return data if data.collate else dataclasses.replace(data, collate=collate)
 
 
@@ -326,7 +326,7 @@ def concatenate(datasets: Sequence[Any]) -> Any:
         return with_tensors(datasets[0], map(torch.cat, zip(*(part.tensors for part in datasets), strict=True)))
     if not any(isinstance(part, Batched) for part in datasets):
         return ConcatDataset(datasets)
-    parts = [_batched(part) for part in datasets]
+    parts = [batched(part) for part in datasets]
     whole: Any = ConcatDataset([part.dataset for part in parts])
     first, has_groups = parts[0], any(part.groups is not None for part in parts)
 
@@ -367,7 +367,7 @@ def with_tensors(dataset: Any, tensors: Iterable[Any]) -> Any:
     return result
 
 
-def _batched(data: Any) -> Batched:
+def batched(data: Any) -> Batched:
     return data if isinstance(data, Batched) else Batched(dataset=data, rows=range(len(data)), source=data)
 
 
@@ -426,7 +426,7 @@ def _from_loader(loader: Any) -> Batched:
     if isinstance(dataset, data.IterableDataset):
         # Workers would repeat or reorder its examples, which must stay aligned with the task's ``patients``.
         warnings = (STREAM_WITHOUT_WORKERS,) if found.workers else ()
-        return dataclasses.replace(found, dataset=_Stream(dataset), is_shuffled=False, workers=None, warnings=warnings)
+        return dataclasses.replace(found, dataset=Stream(dataset), is_shuffled=False, workers=None, warnings=warnings)
     if kind is data.SequentialSampler:
         return dataclasses.replace(found, rows=range(len(sampler)), is_shuffled=False)
     rows: Sequence[int]

@@ -125,7 +125,7 @@ def _identities(data: Any) -> set[Hashable]:
         if (isinstance(value, list) or getattr(value, "shape", None)) and len(value) == len(dataset):
             items = value if isinstance(value, list) else np.asarray(value)
             found: set[Hashable] = {
-                hash(b"".join(fingerprints._contents(items[row])) or str(items[row])) for row in rows
+                hash(b"".join(fingerprints.contents(items[row])) or str(items[row])) for row in rows
             }
             if 2 * len(found) > len(rows):  # and not their labels
                 return found

@@ -21,7 +21,7 @@ class DictBatch(dict[str, Any]):
         return self[name]
 
 
-class _Leading(tuple[Any, ...]):
+class Leading(tuple[Any, ...]):
     """Inputs that are all but the last element of a batch."""
 
     __slots__ = ()
@@ -44,7 +44,7 @@ def split(batch: Any) -> tuple[Any, Any]:
         return batch, None
     if len(batch) == 1:
         return batch[0], ()
-    return batch[0] if len(batch) == 2 else _Leading(batch[:-1]), batch[-1]
+    return batch[0] if len(batch) == 2 else Leading(batch[:-1]), batch[-1]
 
 
 def stack(examples: list[Any]) -> Any:
@@ -95,7 +95,7 @@ def original(inputs: Any, targets: Any) -> Any:
     """Undo ``split``."""
     if isinstance(inputs, DictBatch) or targets is None:
         return inputs
-    if isinstance(inputs, _Leading):
+    if isinstance(inputs, Leading):
         return [*inputs, targets]
     return [inputs, targets] if has_targets(targets) else [inputs]
 
@@ -116,7 +116,7 @@ def call_model(model: Any, inputs: Any) -> Any:
     named = [it for it in declared if it.kind not in (it.VAR_POSITIONAL, it.VAR_KEYWORD)]
     names, required = [it.name for it in named], {it.name for it in named if it.default is it.empty}
     if not isinstance(inputs, Mapping):
-        is_unpacked = len(required) > 1 or (isinstance(inputs, _Leading) and len(names) != 1)
+        is_unpacked = len(required) > 1 or (isinstance(inputs, Leading) and len(names) != 1)
         return model(*inputs) if is_unpacked else model(inputs)
     is_whole = isinstance(inputs, DictBatch)
     hidden = {target_key(inputs)} - required if is_whole else set()

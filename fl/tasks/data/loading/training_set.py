@@ -20,7 +20,7 @@ from fl.tasks.data.loading import comparison, loaders, sampling
 from fl.tasks.data.reporting import unreported
 from fl.tasks.interface import loaded_parts, rehearsal_evidence
 from fl.tasks.interface.site import Site
-from fl.tasks.runtime.determinism import _one_at_a_time
+from fl.tasks.runtime.determinism import one_at_a_time
 from fl.tasks.user_code import code, seeds
 
 RESAMPLED = (
@@ -50,10 +50,10 @@ def read(task: Any, site: Site, round_seed: int, *, is_centralised: bool = False
 
 def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     run = loaded_parts.run_of(task)
-    if run and run.resampling and _is_checked(task, site) and not is_first:
+    if run and run.resampling and is_checked(task, site) and not is_first:
         return loaders.read_seeded(task, site, "training", dict.fromkeys(run.resampling, round_seed))[0]
     training, used = loaders.read_seeded(task, site, "training")
-    if not (_is_checked(task, site) and (used or is_first)):
+    if not (is_checked(task, site) and (used or is_first)):
         return training
     evaluation, used_by_evaluation = _evaluation_set(task, site, used)
     shared = used.keys() & used_by_evaluation.keys()
@@ -72,7 +72,7 @@ def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
         if run:
             run.note_resampling(resampling)
         training, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(resampling, round_seed))
-        is_stream = isinstance(getattr(training, "dataset", None), loaders._Streamed)  # which augments as it is read
+        is_stream = isinstance(getattr(training, "dataset", None), loaders.Streamed)  # which augments as it is read
         if is_first and not is_stream and sorted(comparison.inputs(training)) != stable_inputs:
             data_warnings.warn(RESAMPLED, public=RESAMPLED)
     elif is_fixed_sample:
@@ -100,7 +100,7 @@ def _resampled(task: Any, site: Site, stable: Any, evaluation: Any, round_seeds:
     return training
 
 
-def _is_checked(task: Any, site: Site) -> bool:
+def is_checked(task: Any, site: Site) -> bool:
     is_built_in = code.is_built_in(task.train_data) and code.is_built_in(task.evaluation_data)
     return not (site.secret or is_built_in)
 
@@ -120,7 +120,7 @@ def _evaluation_set(task: Any, site: Site, used_by_training: seeds.Used) -> tupl
 def _without_side_effects(task: Any) -> Iterator[None]:
     """Undo what the evaluation's reader does to the training set, as when it sets a shared dataset's transform."""
     before = None
-    with _one_at_a_time:
+    with one_at_a_time:
         with contextlib.suppress(Exception):  # a task's objects may raise anything when they are inspected
             from fl.tasks.user_code.snapshots.first_state import TaskSnapshot  # imports torch
 

@@ -69,7 +69,7 @@ class BuiltInLoop(Loop):
     def __init__(
         self, task: Task, model: nn.Module, work: Work, device: torch.device, corrections: Sequence[TrainingHook]
     ) -> None:
-        from fl.tasks.trainer.optimisers import _Parameters  # imports torch
+        from fl.tasks.trainer.optimisers import Parameters  # imports torch
 
         self._replica = _replicate(model, device, self.obstacles(task, model).get(Feature.DATA_PARALLEL))
         super().__init__(task, model, work, device, corrections)
@@ -77,7 +77,7 @@ class BuiltInLoop(Loop):
         weights = class_weights(training, device)
         self._pin_memory = work.pin_memory
         self._measured = LossAndMetrics(task, model, device, self.precision, weights)
-        self._optimiser = task.optimiser(_Parameters(model), training)
+        self._optimiser = task.optimiser(Parameters(model), training)
         self._convert = dtypes.Converter(model)
         self._trained = trainable(model)
         lightning_module.refuse_if_ignored(task, model)
@@ -143,7 +143,7 @@ class BuiltInLoop(Loop):
 
         seeds.seed_torch(self._seed, with_gpus=self._device.type != "cpu")
         order = torch.Generator()
-        seeds._seed(order, seeding.derive(self._seed, "order"))
+        seeds.seed_generator(order, seeding.derive(self._seed, "order"))
         return order
 
     def _schedule(self, dataset: Any, num_examples: int, order: torch.Generator) -> _Schedule:
@@ -203,7 +203,7 @@ class BuiltInLoop(Loop):
         self._replica = None
         if replica:
             replica.check_buffers()
-            num_measured = sum(count for count, _ in self._measured._means)
+            num_measured = sum(count for count, _ in self._measured.means)
             return replica.mean(metrics, num_measured)
         return metrics
 
@@ -278,9 +278,9 @@ class BuiltInLoop(Loop):
         import torch
 
         if self._corrections or self._training.max_gradient_norm is not None:
-            from fl.tasks.trainer.optimisers import _dense_gradients  # imports torch
+            from fl.tasks.trainer.optimisers import dense_gradients  # imports torch
 
-            with _dense_gradients(self._trained.values()):
+            with dense_gradients(self._trained.values()):
                 for hook in self._corrections:
                     hook.correct_gradients(self._trained)
                 if self._training.max_gradient_norm is not None:

@@ -54,8 +54,8 @@ def detach_descriptors(kept: Collection[int]) -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError, OSError, ValueError):
             untouched.add(stream.fileno())
-    unusable = portable._open_unusable()
-    for descriptor in set(map(int, os.listdir(portable._process_directory() / "fd"))) - untouched:
+    unusable = portable.open_unusable()
+    for descriptor in set(map(int, os.listdir(portable.process_directory() / "fd"))) - untouched:
         try:
             mode = os.fstat(descriptor).st_mode
         except OSError:  # that of the listing
@@ -71,7 +71,7 @@ def detach_descriptors(kept: Collection[int]) -> None:
 
 def _reopen(descriptor: int) -> None:
     offset = os.lseek(descriptor, 0, os.SEEK_CUR)
-    reopened = os.open(portable._descriptor_path(descriptor), os.O_RDONLY)
+    reopened = os.open(portable.descriptor_path(descriptor), os.O_RDONLY)
     os.lseek(reopened, offset, os.SEEK_SET)
     os.dup2(reopened, descriptor, inheritable=False)
     os.close(reopened)
@@ -121,10 +121,10 @@ def _is_watched(value: Any) -> bool:
 
     kind = type(value)
     if issubclass(kind, type):  # for a counter in a class attribute
-        return code._is_custom(value.__module__) and hasattr(value, "__getitem__")
+        return code.is_custom(value.__module__) and hasattr(value, "__getitem__")
     if kind.__module__.partition(".")[0] in code.OWN_PACKAGES or not kind.__dictoffset__:
         return False
-    return issubclass(kind, Dataset) or code._is_custom(kind.__module__)
+    return issubclass(kind, Dataset) or code.is_custom(kind.__module__)
 
 
 def _summary(value: Any) -> object:

@@ -32,7 +32,7 @@ def free_bytes() -> int | None:
     """Return the memory that this rank may still allocate; ``None`` without a limit."""
     amounts = []
     if memory_mib := task_process.current().memory_mib:
-        usage = cgroup.read_counters(portable._process_directory() / "smaps_rollup")
+        usage = cgroup.read_counters(portable.process_directory() / "smaps_rollup")
         used_bytes = usage.get("Pss", 0) - usage.get("Pss_File", 0)
         amounts.append(memory_mib * MIB // _num_ranks() - used_bytes)
     if container := cgroup.memory_limit():

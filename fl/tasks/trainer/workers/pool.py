@@ -46,7 +46,7 @@ def opened(
     """
     from torch.utils.data import TensorDataset
 
-    batched = loaders._batched(data)
+    batched = loaders.batched(data)
     is_cuda = device.type == "cuda"
     is_automatic = is_cuda and not (batched.workers or batched.collate) and cache_of(batched.dataset) is not None
     settings = WorkerSettings(num_workers=limits.automatic()) if is_automatic else batched.workers
@@ -136,7 +136,7 @@ class Pool:
             if obstacle:
                 self._note(f"examples are loaded in the training process, because {obstacle.value}")
                 obstacle = None
-            yield batches._map_only_tensors(batch, prefetch._pinned) if self._pin_memory else batch
+            yield batches.map_only_tensors(batch, prefetch.pinned) if self._pin_memory else batch
 
     def stop(self) -> None:
         """End all workers."""
@@ -161,7 +161,7 @@ class Pool:
             yield self._accept(request, reply)
 
     def _start(self, size: int) -> None:
-        if not portable._can_fork_workers():
+        if not portable.can_fork_workers():
             raise WorkerError(Obstacle.NO_FORK)
         if forks.obstacle() == forks.DEADLOCKED:  # threads alone are no reason: most datasets do not need them
             raise WorkerError(Obstacle.THREADS)
@@ -224,7 +224,7 @@ class Pool:
             self._needs_examples = True  # later batches will be divided too
             return self._reader.load_here(request).examples
 
-        batch: Any = batches._Collated(reply.batch)
+        batch: Any = batches.Collated(reply.batch)
         batch.collate = self._reader.collate
         batch.examples = _LazyExamples(len(request.rows), load_examples) if reply.examples is None else reply.examples
         collated: tuple[Any, Any] = batch

@@ -118,13 +118,13 @@ class WorkerProcess:
 
     def _activity(self) -> object:
         """Return a value that changes whenever the worker's main thread runs."""
-        thread = portable._process_directory(self._pid) / "task" / str(self._pid)
-        cpu_ticks = cgroup._read(thread / "stat").rpartition(")")[2].split()[11:13]
+        thread = portable.process_directory(self._pid) / "task" / str(self._pid)
+        cpu_ticks = cgroup.read(thread / "stat").rpartition(")")[2].split()[11:13]
         return cpu_ticks, cgroup.read_counters(thread / "status").get("voluntary_ctxt_switches")
 
 
 def _serve(connection: socket.socket, parent: int, create_reader: Callable[[], WorkerReader]) -> None:
-    portable._die_with_parent()
+    portable.die_with_parent()
     if os.getppid() != parent:
         return
     try:
@@ -147,14 +147,14 @@ def _become_worker(connection: socket.socket) -> None:
 
     portable.set_process_name(LOADER_NAME)
     with contextlib.suppress(OSError):
-        (portable._process_directory() / "oom_score_adj").write_text("1000", encoding="utf-8")
+        (portable.process_directory() / "oom_score_adj").write_text("1000", encoding="utf-8")
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _DEFERRED_SIGNALS)
     torch.set_num_threads(1)  # OpenMP's threads have not survived the fork
-    task_progress._receivers.clear()
+    task_progress.receivers.clear()
     hazards.detach_descriptors([connection.fileno()])
 
 

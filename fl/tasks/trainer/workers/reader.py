@@ -62,10 +62,10 @@ class Reader:
 
     def seed(self, seed: int) -> None:
         """Seed all generators."""
-        for library, generator in seeds._global_generators().items():
-            seeds._seed(generator, seeding.derive(seed, library))
+        for library, generator in seeds.global_generators().items():
+            seeds.seed_generator(generator, seeding.derive(seed, library))
         for generator, group in zip(self._own, self._groups, strict=True):
-            seeds._seed(generator, seeding.derive(seed, group))
+            seeds.seed_generator(generator, seeding.derive(seed, group))
 
     def examples(self, request: BatchRequest) -> Any:
         """Seed the generators, and fetch examples as a ``DataLoader`` does."""
@@ -76,8 +76,8 @@ class Reader:
 
     def load_here(self, request: BatchRequest) -> Any:
         """Load a batch in the training process, without changing the random numbers of the model."""
-        with seeds.unchanged(), seeds._restored(self._own):
-            return batches._collate(self.examples(request), self.collate)
+        with seeds.unchanged(), seeds.restored(self._own):
+            return batches.collate_examples(self.examples(request), self.collate)
 
 
 class WorkerReader:
@@ -86,11 +86,11 @@ class WorkerReader:
     def __init__(self, reader: Reader, initialise: Callable[[int], None] | None, info: dict[str, Any]) -> None:
         inherited_databases = hazards.databases(reader.objects)
         self._warnings: list[data_warnings.DataWarning] = []
-        data_warnings._collectors.set((self._warnings,))
+        data_warnings.active_collectors.set((self._warnings,))
         if initialise and info:
             set_worker_info(**info | {"seed": seeds.reported(info["seed"])})
             reader.seed(info["seed"])
-            seeds._seed(seeds._global_generators()["torch"], info["seed"])  # for torch.initial_seed()
+            seeds.seed_generator(seeds.global_generators()["torch"], info["seed"])  # for torch.initial_seed()
             initialise(info["id"])
             reader = Reader(reader.dataset, reader.collate)  # it may have replaced generators and connections
         if inherited_databases & hazards.databases(reader.objects):
@@ -119,4 +119,4 @@ class WorkerReader:
             set_worker_info(**self._info | {"seed": seeds.reported(request.seed)})
         examples = self._reader.examples(request)
         set_worker_info()  # torch would collate into /dev/shm
-        return batches._collate(examples, self._reader.collate)
+        return batches.collate_examples(examples, self._reader.collate)

@@ -70,4 +70,4 @@ def _ending_deadlocks() -> Iterator[None]:
 
 
 def _is_worker(pid: int) -> bool:
-    return cgroup._read(portable._process_directory(pid) / "comm") == WORKER_NAME
+    return cgroup.read(portable.process_directory(pid) / "comm") == WORKER_NAME

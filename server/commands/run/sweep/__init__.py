@@ -62,7 +62,7 @@ def sweep(
         return
     if not yes and any(variant.config.privacy and variant.name not in record.runs for variant in variants):
         execution.confirm()
-    submission = run_client._submission(sites=sites or [], at=None, project=project)
+    submission = run_client.submission(sites=sites or [], at=None, project=project)
     with centre.client() as client:
         execution.submit(client, record, variants, file, submission)
         if not follow:

@@ -132,7 +132,7 @@ def submit(client: Client, record: Record, variants: Sequence[Variant], file: Pa
 
 
 def _digest(config: RunConfig, directory: Path, submission: AppFields) -> str:
-    files = plugins._task_files(config.task["name"], directory, config.code)
+    files = plugins.task_files(config.task["name"], directory, config.code)
     code = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
     tables = {name: table for name, table in config.to_dict().items() if table is not False}  # as without secagg
     return hashlib.sha256(json.dumps([tables, code, submission], sort_keys=True).encode()).hexdigest()
@@ -180,13 +180,13 @@ def report(client: Client, record: Record, variants: Sequence[Variant], *, as_js
     Raises:
         RunError: If a run has not completed.
     """
-    from fl.simulation.report import _present
+    from fl.simulation.report import present
 
     runs = states(client, record, variants)
     failed = [entry["name"] for entry in runs if entry["status"] != "completed"]
     journals = [record.directory / entry["name"] for entry in runs if entry["status"] == "completed"]
     page = record.directory / REPORT
-    comparison = _present(journals, page, title=record.directory.resolve().name, as_json=as_json) if journals else None
+    comparison = present(journals, page, title=record.directory.resolve().name, as_json=as_json) if journals else None
     if as_json:
         facts = {"directory": str(record.directory), "runs": runs, "comparison": comparison}
         console.print_json(plan.as_dict(variants) | facts)

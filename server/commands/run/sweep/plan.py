@@ -115,7 +115,7 @@ def prepared(
     result = []
     for variant in found:
         with located(f"the variant {variant.name}"):
-            config = journals._prepare(variant.config, file, for_centre=True, is_local=is_local)
+            config = journals.prepare(variant.config, file, for_centre=True, is_local=is_local)
         result.append(dataclasses.replace(variant, config=journals.with_study(config, dataset, purpose)))
     settings.review(found[0].config, file)
     return result

@@ -105,7 +105,7 @@ def test_a_base_whose_description_hid_its_template_reaches_no_task(home, base, b
 @pytest.mark.parametrize("name", ["chat_template.jinja", "config.json"])
 def test_a_base_that_a_task_has_changed_is_restored(home, base, bases, name):
     provide(bases, base)
-    (home._bases / base.digest / name).write_text("changed")
+    (home.bases / base.digest / name).write_text("changed")
     provide(bases, base)
     assert files_beside(home.path / "received.parcel") == FILES
 
@@ -122,9 +122,9 @@ def test_an_unused_base_expires_unless_a_personalised_model_needs_it(home, base,
     if has_result:
         store.write(f"{run_key('run')}/result-model", [b"model"])
     if is_old:
-        os.utime(home._bases / f"{base.digest}.used", (0, 0))
+        os.utime(home.bases / f"{base.digest}.used", (0, 0))
     bases.sweep_if_due()
-    assert (home._bases / base.digest).exists() is is_kept
+    assert (home.bases / base.digest).exists() is is_kept
 
 
 def test_a_pod_fetches_each_file_once(home, base, bases, tmp_path):

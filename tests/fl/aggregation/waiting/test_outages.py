@@ -119,8 +119,8 @@ def test_the_other_sites_finish_their_training_although_an_outage_has_ended_the_
         ask(names, request, *arguments)
 
     sites.ask = ask_slow_site
-    sites._states = lambda names: dict.fromkeys(names, State.WORKING)
-    sites._withdraw = withdrawn.extend
+    sites.states = lambda names: dict.fromkeys(names, State.WORKING)
+    sites.withdraw = withdrawn.extend
     assert (federation.run().status, withdrawn) == ("completed", [])
 
 

@@ -11,7 +11,7 @@ from fl.flower.wire.messages import identity
 from fl.journal import snapshot
 from fl.journal.app_run import FILES
 from fl.system.confinement import centre_confinement, quotas
-from fl.workflows.confined import _load_cpu_limit, _save_cpu_limit
+from fl.workflows.confined import load_cpu_limit, save_cpu_limit
 from server.settings.projects import grants_of
 from tests.fl.flower.apps.test_confined import SEED, Sites, bundle_of, context_with, new_run, run
 from tests.support.uploads import needs_confinement, on_older_landlock_too, use_landlock_abi
@@ -80,7 +80,7 @@ def test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data(
 
 @pytest.mark.parametrize("target", ["", ".", "..", "a/../b", "{}/key", "{}/files", "{}/files2/a", "{}/files/../key"])
 def test_the_parent_creates_no_link_that_could_lead_out(tmp_path, target):
-    assert centre_confinement._create_link(target.format(tmp_path), tmp_path / "scratch", tmp_path / "files") is None
+    assert centre_confinement.create_link(target.format(tmp_path), tmp_path / "scratch", tmp_path / "files") is None
 
 
 def outcome(statement, **options):
@@ -129,11 +129,11 @@ def test_native_code_neither_changes_a_mode_nor_locks_a_granted_file(tmp_path):
 def test_an_app_over_its_projects_cpu_limit_fails_instead_of_being_restarted(tmp_path):
     projects = {"*": {"cpu_limit_s": 1}, "free": {"cpu_limit_s": 0}, "xray": {}}
     directory = new_run(tmp_path / "run", bundle_of("while True: pass"))
-    _save_cpu_limit(directory, grants_of(projects, "xray").cpu_limit_s)
+    save_cpu_limit(directory, grants_of(projects, "xray").cpu_limit_s)
     with pytest.raises(RunError, match="limit of CPU time"):
         run_confined(Sites(), context_with(), directory, SEED)
-    _save_cpu_limit(directory, grants_of(projects, "free").cpu_limit_s)
-    assert _load_cpu_limit(directory) == 0
+    save_cpu_limit(directory, grants_of(projects, "free").cpu_limit_s)
+    assert load_cpu_limit(directory) == 0
 
 
 @pytest.mark.parametrize(("max_entries", "kept"), [(2, 1), (4, 3), (12, 3), (13, 4), (100, 4)])
@@ -144,7 +144,7 @@ def test_too_many_or_too_deep_files_lose_only_the_excess(tmp_path, max_entries, 
         path.touch()
         os.utime(path, (age, age))
     (tmp_path / "latest").symlink_to("plots")
-    quotas._trim(tmp_path, max_bytes=2**20, max_entries=max_entries)
+    quotas.trim(tmp_path, max_bytes=2**20, max_entries=max_entries)
     assert [path for path in paths if path.exists()] == paths[:kept]
     assert not quotas.exceeds([tmp_path], max_bytes=2**20, max_entries=max_entries)
 

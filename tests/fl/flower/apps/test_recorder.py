@@ -297,19 +297,19 @@ def test_a_wait_for_nodes_is_recorded_until_they_connect(tmp_path, monkeypatch, 
     nodes, waits = grid.get_nodes(), []
     grid.get_nodes = lambda: nodes if waits else nodes[:1]
     run(tmp_path, main, grid, listener=lambda it: it.event.kind == "run_waiting" and waits.append(it.event))
-    assert waits == [events._RunWaiting(cause="sites", needed=needed, online=1), events._RunWaiting()]
+    assert waits == [events.RunWaiting(cause="sites", needed=needed, online=1), events.RunWaiting()]
 
 
 def test_a_replay_is_recorded_until_the_app_has_caught_up(tmp_path):
     def main(grid, context):
-        grid._report_replay(grid.inner._is_replaying)
+        grid.report_replay(grid.inner.is_replaying)
         fedavg(grid, context)
 
     with pytest.raises(Killed):
         run(tmp_path, main, listener=kill_after(8))
     later = []
     run(tmp_path, main, listener=lambda it: later.append(it.event))
-    assert later[:2] == [events._RunWaiting(cause="replay"), events._RunWaiting()]
+    assert later[:2] == [events.RunWaiting(cause="replay"), events.RunWaiting()]
 
 
 def test_flowers_own_secure_aggregation_records_nothing_about_one_site(tmp_path):

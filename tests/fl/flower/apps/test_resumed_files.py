@@ -9,7 +9,7 @@ from fl.flower.apps.resume import files as copies
 from fl.flower.apps.resume.files import starting_empty
 from fl.flower.apps.resume.replay import DivergenceError
 from fl.journal import snapshot
-from fl.journal.app_run import FILES, REPLAY, _output_directory
+from fl.journal.app_run import FILES, REPLAY, output_directory
 from server.views.run import app_files
 from tests.support.resumed_apps import AppUnderTest, Crash, model
 
@@ -85,8 +85,8 @@ def test_the_earlier_files_survive_replays_that_crash_or_diverge(tmp_path):
         with contextlib.suppress(Crash), starting_empty(app.directory):
             (app.files / "log").touch(exist_ok=False)
             raise Crash
-        assert contents(_output_directory(app.directory)) == EXPECTED
-    assert _output_directory(app.directory) / "log" in snapshot._remaining(app.directory, set(), ROUNDS)
+        assert contents(output_directory(app.directory)) == EXPECTED
+    assert output_directory(app.directory) / "log" in snapshot._remaining(app.directory, set(), ROUNDS)
     app.main = lambda _: (app.files / "other").touch()
     with pytest.raises(DivergenceError):
         app.run()

@@ -36,10 +36,10 @@ def test_a_round_waits_for_space_and_fails_without_it(model, tmp_path, monkeypat
         marked.append(live.full_since_s(tmp_path) is not None)
         capacity.check_disk(3, model, too_many if len(marked) < 3 else 2, None)
 
-    capacity._await_space(tmp_path, 600.0, check)
+    capacity.await_space(tmp_path, 600.0, check)
     assert (marked, live.full_since_s(tmp_path)) == ([False, True, True], None)
     with pytest.raises(RunError, match="round 3 needs"):
-        capacity._await_space(tmp_path, 0.01, lambda: capacity.check_disk(3, model, too_many, None))
+        capacity.await_space(tmp_path, 0.01, lambda: capacity.check_disk(3, model, too_many, None))
 
 
 def test_an_update_above_the_gateways_limit_names_the_required_value():

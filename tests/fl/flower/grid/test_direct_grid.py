@@ -403,7 +403,7 @@ def test_peeking_leaves_a_reply_for_the_app(grid, gateway):
     ids = grid.push_messages([Message(content, node, "train") for node in (NODE, OTHER_NODE)])
     for envelope in [gateway.next("messages")[0] for _ in ids]:
         gateway.reply(envelope)
-    peeked = dict(grid._peek(ids, WAIT_S))
+    peeked = dict(grid.peek(ids, WAIT_S))
     assert list(peeked) == ids
     replies = [*peeked.values(), *grid.pull_messages(ids)]
     assert [reply.content["arrays"]["0"].numpy().sum() for reply in replies] == [200_000] * 4

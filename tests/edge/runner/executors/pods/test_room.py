@@ -51,7 +51,7 @@ PING, _, _, MASK, *_ = ROUND
 )
 def test_only_a_shortage_that_can_end_is_waited_for(cluster, message, gpus, minor, has_started, expected):
     cluster.allocatable = lambda selector: gpus and [{"nvidia.com/gpu": gpus}]
-    cluster._version = lambda: (1, minor)
+    cluster.version = lambda: (1, minor)
     shortages = Shortages(cluster, PodConfig(image=IMAGE, **GPU))
     shortages.largest_started = Kind.FULL if has_started else Kind.SMALL
     assert shortages.awaited(PodProblem("", message, is_waiting=True), Kind.FULL) == expected

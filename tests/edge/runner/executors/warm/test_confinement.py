@@ -103,7 +103,7 @@ def ask(site, kind, probe, directory, *, network=False, run_id=None, **options):
         files = {"lab.py": TASK.encode(), "probe.py": probe.encode()}
         table = {"name": "lab:Task"}
         described = manifest.Manifest(files=tuple(files), network=network)
-        bundle = signing._task_bundle({**files, manifest.FILE: described.encode()})
+        bundle = signing.task_bundle({**files, manifest.FILE: described.encode()})
     job = records.RunFileJob(request=Initialise().request(round=0, attempt=1, seed=1), task=table, training={})
     message = site.ask(bundle, records.encode_job(job, None, keep_loaded=False), run_id=run_id)
     if message.has_error():

@@ -32,7 +32,7 @@ pathlib.Path("cache").chmod(0o500)
 class Caching(fl.Task):
     model = train_data = evaluation_data = lambda *_: None
 """
-BUNDLE = signing._task_bundle({"lab.py": SOURCE, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
+BUNDLE = signing.task_bundle({"lab.py": SOURCE, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
 JOB = records.RunFileJob(request=Ping().request(round=0, attempt=1, seed=1), task={"name": "lab:Caching"}, training={})
 ENDLESS = """
 import pathlib, time
