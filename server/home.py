@@ -115,7 +115,7 @@ class Home:
         return self.path / "runs"
 
     @property
-    def kept_code(self) -> Path:
+    def retained_code(self) -> Path:
         return self.models / "code"
 
     @property

@@ -24,7 +24,7 @@ ALLOWED = {
     "edge/link/outbox.py: failures attempts",
     "edge/link/show.py: crash.count times",
     "edge/personal_models.py: len(found) runs",
-    "edge/runner/state/app_state.py: KEPT_S // 86400 days",
+    "edge/runner/state/app_state.py: RETAINED_S // 86400 days",
     "edge/runner/executors/pods/executor.py: attempt + 1 times",
     "edge/serving/health.py: window.percent() errors",
     "fl/aggregation/data_checks.py: len(sites) - 3 more sites",

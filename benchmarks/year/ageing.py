@@ -232,7 +232,7 @@ def _repeat_run_records(home: SiteHome, nights: Sequence[Night]) -> None:
     document["runs"] = {night.text(run): entry for night in nights for run, entry in document["runs"].items()}
     path.write_text(json.dumps(document))
     for study in list(home.studies.iterdir()):
-        for night in nights[-studies.KEPT_S // DAY_S : -1]:
+        for night in nights[-studies.RETAINED_S // DAY_S : -1]:
             copy = study.with_name(night.text(study.name))
             copy.write_text(night.text(study.read_text()))
             used_s = study.stat().st_mtime - night.days_ago * DAY_S

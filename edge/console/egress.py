@@ -31,7 +31,7 @@ router = APIRouter()
 DEFAULT_DAYS = 30
 WAIT_S = 8.0
 """How long a request waits for its report."""
-KEPT_S = 15.0
+RETAINED_S = 15.0
 """How long a finished report waits for the browser to ask again."""
 
 _reports: dict[tuple[object, ...], asyncio.Task[dict[str, Any]]] = {}
@@ -133,7 +133,7 @@ async def _await_report(request: Request, *arguments: object) -> asyncio.Task[di
     key = (home.path, *arguments)
     if key not in _reports:
         _reports[key] = asyncio.create_task(worker.call(request, views.egress, home, *arguments))
-        _reports[key].add_done_callback(lambda finished: finished.get_loop().call_later(KEPT_S, _discard, finished))
+        _reports[key].add_done_callback(lambda finished: finished.get_loop().call_later(RETAINED_S, _discard, finished))
     task = _reports[key]
     await asyncio.wait([task], timeout=WAIT_S)
     return task

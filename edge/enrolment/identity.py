@@ -45,7 +45,7 @@ from fl.system.files import Lock, write_atomic
 REPLY_TIMEOUT_S = 30.0
 TRIES = 3
 PAUSE_S = 1.0
-USED_TOKENS_KEPT = 100
+USED_TOKENS_RETAINED = 100
 _RESTORE_FIRST = "this site has run before, so it waits for its owner; if you have a backup: fl site restore FILE"
 
 
@@ -301,7 +301,7 @@ def install(reply: link_pb2.JoinReply, token: JoinToken, home: Home, keys: Keys,
     if not home.site_file.exists() or read_toml(home.site_file) != site:
         write_atomic(home.site_file, tomli_w.dumps(site))
     used = dict.fromkeys([*_read(home.used_tokens).split(), token.id])
-    write_atomic(home.used_tokens, "".join(f"{name}\n" for name in list(used)[-USED_TOKENS_KEPT:]), mode=0o600)
+    write_atomic(home.used_tokens, "".join(f"{name}\n" for name in list(used)[-USED_TOKENS_RETAINED:]), mode=0o600)
     shutil.rmtree(joining)
 
 

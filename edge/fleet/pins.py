@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from edge.fleet.skew import numbers
 
-VERSIONS_KEPT = 3
+VERSIONS_RETAINED = 3
 UNPIN = 'images label "$name" io.cri-containerd.pinned='
 """containerd removes a label whose value is empty."""
 
@@ -31,7 +31,7 @@ def superseded(pinned: Mapping[str, str], ctr: str) -> Iterator[tuple[str, str]]
             repositories[repository][digest].append(name)
     for repository, versions in repositories.items():
         oldest_first = sorted(versions.values(), key=_version)
-        old_names = [name for names in oldest_first[:-VERSIONS_KEPT] for name in names]
+        old_names = [name for names in oldest_first[:-VERSIONS_RETAINED] for name in names]
         if old_names:
             warning = f"{len(versions)} versions of {repository} are pinned; unpin those that no site uses"
             yield warning, f"for name in {shlex.join(old_names)}; do {ctr} {UNPIN}; done"

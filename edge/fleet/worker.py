@@ -158,7 +158,7 @@ class Worker:
                 answer: dict[str, Any] = {"ok": True, "result": result}
             except Exception as error:
                 answer = {"ok": False, **self._failure_result(host, error)}
-            if copies := self._kept_copies(host, earlier_operations):
+            if copies := self._retained_copies(host, earlier_operations):
                 answer["notes"] = copies
             if request["do"] in FINAL_ACTIONS:
                 self._disconnect(host)
@@ -311,7 +311,7 @@ class Worker:
         nodes = gate.fact_value(answers, "Nodes") or ()
         return any(node["devices"].get(task_gpus.resource(desired.site)) for node in nodes)
 
-    def _kept_copies(self, host: Host, earlier_operations: set[str]) -> list[str]:
+    def _retained_copies(self, host: Host, earlier_operations: set[str]) -> list[str]:
         """Return the lines in which this request's operations announced a copy of an owner's file."""
         lines: set[str] = set()
         for key, data in self.state.ops[host].items():

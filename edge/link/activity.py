@@ -41,7 +41,7 @@ RUNNER_SILENT_S = 25.0
 RUNNER_START_S = 60.0
 """How long a request is starting while no runner process exists, as after standby."""
 REVIEW_EVERY_S = 3600.0
-"""How often the kept replies are reviewed, because a site can miss the end of a run."""
+"""How often the stored replies are reviewed, because a site can miss the end of a run."""
 
 _Kept = stored_replies.Entry | work_directories.Entry
 

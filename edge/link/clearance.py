@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
-KEPT_POLL_S = 3.0
+RETAINED_POLL_S = 3.0
 UNPERMITTED_S = 60.0
 UNPERMITTED = "the site has lost the record of this request's admission"
 UNLOGGED = "the site has held back its reply; see the site's log"
@@ -142,11 +142,11 @@ class Clearance:
         return disclosure.reason_for(refusal, reason)
 
 
-async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Collection[str]]) -> None:
+async def watch_retained_work(home: Home, site: SiteFile, waiting: Callable[[], Collection[str]]) -> None:
     """Erase withdrawn work, and the permits of messages other than those whose replies are ``waiting``."""
     sweep_at = time.monotonic()  # otherwise a link that restarts every hour would never sweep
     while True:
-        await asyncio.sleep(KEPT_POLL_S)
+        await asyncio.sleep(RETAINED_POLL_S)
         if stored_replies.entries(home) or work_directories.entries(home):
             await asyncio.to_thread(erase_withdrawn, home, site)
         if time.monotonic() >= sweep_at:
@@ -155,12 +155,12 @@ async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Coll
 
 
 def erase_withdrawn(home: Home, site: SiteFile) -> None:
-    """Erase the kept replies, updates and work directories that are no longer allowed. They outlast a pause."""
+    """Erase the stored replies, updates and work directories that are no longer allowed. They outlast a pause."""
     for directory in work_directories.entries(home):
         if _is_work_withdrawn(home, site, directory):
             directory.delete()
     for entry in stored_replies.entries(home):
-        permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
+        permit = store.read(home, entry.path / store.OF_STORED_REPLY)
         refusal = permit.check(home, site).refusal if permit else None
         if permit is None or refusal is None or refusal.code == site_pause.CODE:
             continue
@@ -172,7 +172,7 @@ def erase_withdrawn(home: Home, site: SiteFile) -> None:
 
 
 def _is_work_withdrawn(home: Home, site: SiteFile, directory: work_directories.Entry) -> bool:
-    permit = store.read(home, directory.path / store.OF_KEPT_REPLY)
+    permit = store.read(home, directory.path / store.OF_STORED_REPLY)
     if permit is None:  # the runner is creating the directory, or a power failure has damaged the file
         return directory.used_s < time.time() - UNPERMITTED_S
     refusal = permit.check(home, site).refusal

@@ -133,7 +133,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.write_forever(),
         status.report_forever(),
         upkeep.log_daily(home),
-        clearance.watch_kept_work(home, site, answered_messages),
+        clearance.watch_retained_work(home, site, answered_messages),
         marks.watch(channel),
         endpoint.stand_in.run(),
         controller.run(),

@@ -55,7 +55,7 @@ RUN_LINGER_S = 30.0
 """How long a run stays the current one after its last message, so that messages cause no report."""
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
-REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
+REFUSALS_RETAINED, FAILURES_RETAINED, PENDING_REPORTED = 50, 10, 20
 NO_SPACE = with_tag(f"{waits.SPACE}the disk of the state directory is full", Tag.AWAITS_SPACE)
 URGENT_KEYS = (
     "state",
@@ -149,7 +149,7 @@ class Status:
             run_id=run_id,
             until_s=until_s,
         )
-        while len(self._refused) > REFUSALS_KEPT:
+        while len(self._refused) > REFUSALS_RETAINED:
             del self._refused[next(iter(self._refused))]
         self.change()
 
@@ -159,7 +159,7 @@ class Status:
 
     def fail(self, reason: str, run_id: int) -> None:
         """Record why an app failed, for the site's owner only. The reason is never sent to the centre."""
-        self._failed = [*self._failed[1 - FAILURES_KEPT :], Failure(reason=reason, at_s=time.time(), run_id=run_id)]
+        self._failed = [*self._failed[1 - FAILURES_RETAINED :], Failure(reason=reason, at_s=time.time(), run_id=run_id)]
 
     def crash(self, process: str, reason: str, *, is_hang: bool = False) -> None:
         """Record a lost task pod or a hung supervisor. The reason is sent to the centre."""

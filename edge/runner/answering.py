@@ -13,7 +13,7 @@ from edge.owner.egress import site_pause
 from edge.runner import reply_texts, task_storage
 from edge.runner.egress_record import EgressRecord
 from edge.runner.executors.interface import Execution, TaskExecutor
-from edge.runner.executors.loaded_runs import KeptRuns
+from edge.runner.executors.loaded_runs import LoadedRuns
 from edge.runner.holds.small_changes import ChangeCheck
 from edge.runner.inbox_source import InboxSource
 from edge.runner.notifications import DownloadError, Notifications
@@ -21,7 +21,7 @@ from edge.runner.state import stored_update
 from edge.runner.state.app_state import AppState
 from edge.runner.state.app_state_store import Store
 from edge.runner.state.sent_bases import SentBases
-from edge.runner.state.stored_reply import KeptReply
+from edge.runner.state.stored_reply import RepeatableReply
 from edge.runner.task import clientapp
 from edge.runner.task.clientapp import App, AppError, UnpackedApps
 from edge.runner.task.grant import Grant
@@ -80,7 +80,7 @@ class Answerer:
         received: Path,
         answered: Path,
         notifications: Notifications,
-        kept_runs: KeptRuns,
+        loaded_runs: LoadedRuns,
         bases: SentBases,
         states: Store,
         say: Callable[[str], None],
@@ -92,7 +92,7 @@ class Answerer:
         self._received = received
         self._answered = answered
         self._notifications = notifications
-        self._kept_runs = kept_runs
+        self._loaded_runs = loaded_runs
         self._bases = bases
         self._states = states
         self._say = say
@@ -109,12 +109,12 @@ class Answerer:
         """Whether the task has logged an error."""
         self.is_state_stored = False
         """Whether the app state store has the task's state, so that the inbox need not keep it."""
-        self._reply_store: KeptReply | None = None
+        self._reply_store: RepeatableReply | None = None
 
     def review(self) -> None:
         """Release what the executor may not keep any longer. Call this while no task runs."""
         self._executor.idle()
-        self._kept_runs.review()
+        self._loaded_runs.review()
 
     def answer(self, task: Task, permit: TaskPermit, record: EgressRecord) -> str:
         """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
@@ -270,7 +270,7 @@ class Answerer:
             watch.beat()
             if work:
                 work.check_if_due()
-            self._kept_runs.review_copies(step.run, self._executor.delete_working_copy)
+            self._loaded_runs.review_copies(step.run, self._executor.delete_working_copy)
 
         permit = admitted.permit
         step = admitted.step
@@ -280,7 +280,7 @@ class Answerer:
         if admitted.job and admitted.job.request.stage == "unmask":
             # Once the site has revealed its shares, its update must not enter a second sum.
             stored_update.erase(self._home, step.run)
-        gpu_left_s = self._kept_runs.gpu_left_s(admitted.gpu_left_s)
+        gpu_left_s = self._loaded_runs.gpu_left_s(admitted.gpu_left_s)
         # Before the task reads the data, so that a change during the task invalidates the stored reply.
         data_version = admitted.storage.data_version() if self._reply_store else None
         has_copy = admitted.app.project is not None or (admitted.grant is not None and self._site.pods is None)
@@ -290,7 +290,7 @@ class Answerer:
             if work:
                 release_run = functools.partial(self._executor.release, run=step.run)
                 stack.enter_context(work.offered(self._received, release_run))
-            stack.enter_context(self._kept_runs.running(admitted.task, step, permit, is_project=has_copy))
+            stack.enter_context(self._loaded_runs.running(admitted.task, step, permit, is_project=has_copy))
             state = admitted.site_state
             if admitted.update_store and state:
                 state = stack.enter_context(admitted.update_store.offered(state, on_kept=permit.try_store_in))
@@ -314,9 +314,9 @@ class Answerer:
         if self._reply_store:
             self._reply_store.data_version = data_version if self._site.pods is None else outcome.data_version
         if outcome.cancel_reservation:
-            self._kept_runs.note_postponed(admitted.task, step, permit, outcome.cancel_reservation)
+            self._loaded_runs.note_postponed(admitted.task, step, permit, outcome.cancel_reservation)
         elif step.needs_data and not step.is_ping:
-            self._kept_runs.explain(step.run, permit.reuse.obstacle or outcome.not_kept)
+            self._loaded_runs.explain(step.run, permit.reuse.obstacle or outcome.not_kept)
         self.timer.note_execution(outcome, step, permit.reuse)
         return outcome
 
@@ -400,7 +400,7 @@ class Answerer:
 
     def _refuse(self, task: Task, record: EgressRecord, err: InputError) -> str:
         """Release the task's run, have the link count the refusal in the site's status, and write the error reply."""
-        self._kept_runs.refuse(task.run_id)
+        self._loaded_runs.refuse(task.run_id)
         until_s = err.until_s if isinstance(err, NotNowError) else None
         text = disclosure.public(err) if until_s else disclosure.redact_error(err)
         record.refusal = disclosure.reason_for(err, text)

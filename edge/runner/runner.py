@@ -33,7 +33,7 @@ from edge.runner.answering import Answerer
 from edge.runner.egress_record import EgressRecord
 from edge.runner.events import TaskEvents
 from edge.runner.executors.interface import TaskExecutor as TaskExecutor
-from edge.runner.executors.loaded_runs import KeptRuns
+from edge.runner.executors.loaded_runs import LoadedRuns
 from edge.runner.idleness import Idleness
 from edge.runner.inbox_source import POLL_S, InboxSource
 from edge.runner.notifications import Notifications
@@ -85,7 +85,7 @@ class Runner:
         self._notifications = Notifications(home)
         self._heartbeat = self._notifications.heartbeat
         uses_pods = self._site.pods is not None
-        kept_runs = KeptRuns(home, executor, self._notifications, self._say, uses_pods=uses_pods)
+        loaded_runs = LoadedRuns(home, executor, self._notifications, self._say, uses_pods=uses_pods)
         self._bases = SentBases(home, self._notifications, self._received)
         self._inbox = InboxSource(home, self._site, self._notifications)
         self._answerer = Answerer(
@@ -97,7 +97,7 @@ class Runner:
             received=self._received,
             answered=self._answered,
             notifications=self._notifications,
-            kept_runs=kept_runs,
+            loaded_runs=loaded_runs,
             bases=self._bases,
             states=self._states,
             say=self._say,

@@ -272,7 +272,7 @@ class TaskPermit:
     def store_in(self, directory: Path) -> None:
         """Let the link repeat the admission for the files in a directory; raises ``StorageError``."""
         assert self._permit
-        permits.write(self._home, directory / permits.OF_KEPT_REPLY, self._permit)
+        permits.write(self._home, directory / permits.OF_STORED_REPLY, self._permit)
 
     def try_store_in(self, directory: Path) -> None:
         """Like ``store_in``, for a reply or an update that may not have been stored, or that the link has deleted."""

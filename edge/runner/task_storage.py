@@ -14,7 +14,7 @@ from edge.request import SiteRequest
 from edge.runner.state import site_state
 from edge.runner.state.app_state import AppState
 from edge.runner.state.app_state_store import Store
-from edge.runner.state.stored_reply import MESSAGE_TYPES, KeptReply
+from edge.runner.state.stored_reply import MESSAGE_TYPES, RepeatableReply
 from edge.runner.state.stored_update import UpdateKeeper
 from edge.runner.state.work_directory import WorkDirectory
 from edge.runner.task import clientapp
@@ -74,7 +74,7 @@ class TaskStorage:
         run = self._request.study.run
         return site_state.for_task(self._home, self._dataset, job, self._task.message_id, self._configs, run)
 
-    def reply_store(self) -> KeptReply | None:
+    def reply_store(self) -> RepeatableReply | None:
         """Return the place for a reply that a resumed run file could use."""
         request = self._request
         if request.job is None or not request.study.run or request.message_type not in MESSAGE_TYPES:
@@ -82,7 +82,7 @@ class TaskStorage:
         if request.job.request.phase != request.message_type:  # a stage of secure aggregation
             return None
         work = work_of(self._task.message, self._task.message_id, self._configs)
-        return KeptReply(self._home, request, self._key_of(work))
+        return RepeatableReply(self._home, request, self._key_of(work))
 
     def update_store(self, step: RunStep) -> UpdateKeeper | None:
         """Return the place for the update of a masked training without noise, which another attempt could use."""

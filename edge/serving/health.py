@@ -13,7 +13,7 @@ SLOW_SHARE = 0.05
 """The 95th percentile exceeds a limit if more than this share of the requests does."""
 MIN_SAMPLES = 20
 """Fewer observations than this say too little about latency or disagreement."""
-CURSORS_KEPT = 64
+CURSORS_RETAINED = 64
 
 
 @dataclasses.dataclass(slots=True)
@@ -92,7 +92,7 @@ class Health:
         ]
         before = self.cursors.pop(instance, [])
         self.cursors[instance] = now
-        if len(self.cursors) > CURSORS_KEPT:
+        if len(self.cursors) > CURSORS_RETAINED:
             del self.cursors[next(iter(self.cursors))]
         added = [new - old for new, old in itertools.zip_longest(now, before, fillvalue=0)]
         if min(added) < 0:  # the server dropped the version and loaded it again

@@ -20,7 +20,7 @@ from fl.serving.directory import State, Version
 from fl.serving.release import Release
 
 FINAL_STATES = ("failed", "rolled_back", "withdrawn")
-EVENTS_KEPT = 20
+EVENTS_RETAINED = 20
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -172,7 +172,7 @@ class Rollout:
 
     def _enter(self, number: int, state: str, reason: Reason, now_s: float) -> Rollout:
         event = Event(at_s=now_s, number=number, state=state, reason=reason.text)
-        after = dataclasses.replace(self, events=(*self.events[1 - EVENTS_KEPT :], event))
+        after = dataclasses.replace(self, events=(*self.events[1 - EVENTS_RETAINED :], event))
         if number != self.latest:
             return after
         return dataclasses.replace(after, state=state, reason=reason, since_s=now_s)

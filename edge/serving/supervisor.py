@@ -34,7 +34,7 @@ NAME, LOG = "model server", "serving.log"
 _ACCESS_LOG = "serving-access.jsonl"
 MODULES = ("onnxruntime", "starlette", "uvicorn", "prometheus_client")
 QUICK_RESTARTS, FIRST_DELAY_S, LONGEST_DELAY_S, FORGET_AFTER_S = 5, 0.5, 30.0, 300.0
-CRASHES_KEPT = 10
+CRASHES_RETAINED = 10
 GRACE_S = 3.0
 
 
@@ -125,7 +125,7 @@ class Supervisor:
                 self._last_problem = ""
             return
         if status < 0:  # an exit status means a wrong setting or a busy port, for which no model is to blame
-            crashes_s = (*self._state.crashes_s[1 - CRASHES_KEPT :], time.time())
+            crashes_s = (*self._state.crashes_s[1 - CRASHES_RETAINED :], time.time())
             self._state = dataclasses.replace(self._state, crashes_s=crashes_s)
             raise ProcessError(f"it {describe_status(status)}")
         raise ProcessError(f"it {describe_status(status)}: {_last_error(child.log)}", hint=f"read {child.log}")

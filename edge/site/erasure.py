@@ -75,7 +75,7 @@ def _unfinished(home: Home) -> Iterator[tuple[Withheld, WithheldOutcome]]:
             _, run_id = ids_of(head)
             yield Withheld(home, permit, run_id, messages.type_of(head)), "interrupted"
     for entry in stored_replies.entries(home):
-        permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
+        permit = store.read(home, entry.path / store.OF_STORED_REPLY)
         yield Withheld(home, permit, entry.run_id, entry.message_type), "erased"
 
 

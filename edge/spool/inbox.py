@@ -35,9 +35,9 @@ from fl.system.files import write_atomic
 from fl.system.files.file_errors import writing
 
 MESSAGE, REPLY = ".message", ".reply"
-RUN_KEPT_S = 30 * 86400
+RUN_RETAINED_S = 30 * 86400
 """How long a run and its context are kept after their last message, if the site misses the end of the run."""
-APP_KEPT_S = 86400
+APP_RETAINED_S = 86400
 """How long an app is kept after its last message; the link downloads it again when it is needed."""
 _CHECKSUM_BYTES = 32
 
@@ -190,7 +190,11 @@ class Inbox:
 
     def sweep(self) -> None:
         """Remove the runs, contexts and apps that have expired."""
-        for directory, kept_s in ((self._runs, RUN_KEPT_S), (self._contexts, RUN_KEPT_S), (self._apps, APP_KEPT_S)):
+        for directory, kept_s in (
+            (self._runs, RUN_RETAINED_S),
+            (self._contexts, RUN_RETAINED_S),
+            (self._apps, APP_RETAINED_S),
+        ):
             for path in _oldest_first(directory, ""):
                 with contextlib.suppress(OSError):
                     if path.stat().st_mtime < time.time() - kept_s:

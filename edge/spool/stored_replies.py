@@ -1,8 +1,8 @@
 """The directory in which a site keeps its last slow replies, for runs that resume after a restart of the centre.
 
 ``kept-replies/<Flower run id>.<message type>/`` holds one reply. The runner writes and reuses it
-(``edge.runner.state.stored_reply`` and ``_kept_update``). The link deletes it when its run has ended, or after
-``KEPT_S``.
+(``edge.runner.state.stored_reply`` and ``_stored_update``). The link deletes it when its run has ended, or after
+``RETAINED_S``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from edge.home import Home
 from edge.spool import studies
 from fl.errors import RefusedError
 
-KEPT_S = 8 * 86_400.0
+RETAINED_S = 8 * 86_400.0
 """The longest time that a round can stay open."""
 MAX_KEPT = 8
 
@@ -52,7 +52,7 @@ def run_name(home: Home, run_id: int) -> str:
 
 
 def entries(home: Home) -> list[Entry]:
-    """Return the kept replies, newest first."""
+    """Return the stored replies, newest first."""
     found = []
     for path in home.kept_replies.glob("*.*"):
         with contextlib.suppress(OSError, ValueError):  # the other process has just deleted it
@@ -71,5 +71,5 @@ def erase_run(home: Home, run: str) -> None:
 def sweep(home: Home) -> None:
     """Delete the replies beyond the limits of age and number."""
     for position, entry in enumerate(entries(home)):
-        if position >= MAX_KEPT or entry.written_s < time.time() - KEPT_S:
+        if position >= MAX_KEPT or entry.written_s < time.time() - RETAINED_S:
             entry.delete()

@@ -11,7 +11,7 @@ from fl.errors import RefusedError
 from fl.protocol.study import Study
 from fl.system.files import write_atomic
 
-KEPT_S = 90 * 86400
+RETAINED_S = 90 * 86400
 """How long a description is kept after its run's last message."""
 
 
@@ -24,7 +24,7 @@ def store(home: Home, run_id: int, study: Study) -> None:
     with contextlib.suppress(OSError):  # the write reports it
         home.studies.mkdir(mode=0o700, exist_ok=True)
         for old in home.studies.iterdir():
-            if old.stat().st_mtime < time.time() - KEPT_S:
+            if old.stat().st_mtime < time.time() - RETAINED_S:
                 old.unlink()
     write_atomic(home.studies / f"{run_id}.json", study.to_json(), mode=0o600, sync=False)
 

@@ -18,7 +18,7 @@ from fl.errors import FLError
 from fl.system.files import write_atomic
 from fl.system.text import counted
 
-RUNS_KEPT, RUNS_SHOWN = 32, 3
+RUNS_RETAINED, RUNS_SHOWN = 32, 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ from fl.protocol import time_parts
 from fl.system.files import write_atomic
 
 FILE = "round-times.json"
-RUNS_KEPT = 3
+RUNS_RETAINED = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +64,7 @@ class Recorder:
 
     def _save(self, current: SiteRound) -> None:
         others = [saved for saved in self._saved if saved.run != current.run]
-        self._saved = [current, *others][:RUNS_KEPT]
+        self._saved = [current, *others][:RUNS_RETAINED]
         text = json.dumps([to_dict(saved) for saved in self._saved])
         with contextlib.suppress(StorageError):  # a full disk must not fail a task that has replied
             write_atomic(self._home.path / FILE, text, mode=0o600, sync=False)

@@ -9,7 +9,7 @@
         content.*.tar    with task pods, in place of content/ (edge.runner.executors.pods.work_directory_files)
 
 The runner creates them. The link deletes one when its run can no longer be resumed or its access is withdrawn, or after
-``KEPT_S``.
+``RETAINED_S``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fl.system.files.file_errors import writing
 from fl.system.files.trees import remove_tree
 
 FORMAT = 1
-KEPT_S = 8 * 86_400.0
+RETAINED_S = 8 * 86_400.0
 """The longest time that a run waits for a site."""
 MAX_KEPT = 8
 
@@ -92,7 +92,7 @@ def erase_run(home: Home, run: str) -> None:
 def sweep(home: Home) -> None:
     """Delete the directories beyond the limits of age and number."""
     for position, entry in enumerate(entries(home)):
-        if position >= MAX_KEPT or entry.used_s < time.time() - KEPT_S:
+        if position >= MAX_KEPT or entry.used_s < time.time() - RETAINED_S:
             entry.delete()
 
 

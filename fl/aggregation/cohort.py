@@ -169,8 +169,8 @@ def _slowest_s(entry: RoundState, survivors: Sequence[str]) -> float | None:
         masked = next((stage_event for stage_event in entry.stages if stage_event.stage == "mask"), None)
         if masked is None:
             return None
-        has_kept_updates = masked.attempt > 1 and len(masked.each_s) < len(masked.sites)
-        return None if has_kept_updates else max(masked.each_s.values(), default=masked.waited_s)
+        has_stored_updates = masked.attempt > 1 and len(masked.each_s) < len(masked.sites)
+        return None if has_stored_updates else max(masked.each_s.values(), default=masked.waited_s)
     if not survivors or not set(survivors) <= entry.landed.keys():
         return None
     waited_s = [own_s for site in survivors if (own_s := site_times.own_time_s(entry.landed[site])) is not None]

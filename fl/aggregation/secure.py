@@ -429,7 +429,7 @@ class _Attempt(SessionCallbacks):
         self._latency_s: dict[str, float] = {}
         """The latency of each accepted reply of this stage, in order of arrival."""
         self._own_s: dict[str, float] = {}
-        """The latency of each site's latest reply, without the time in its queue. A kept update has none."""
+        """The latency of each site's latest reply, without the time in its queue. A stored update has none."""
         self.tokens: dict[str, str] = {}
         """Each site's token for ``fl.protocol.contributors``. A restart loses them, which only causes a new count."""
         self.stage = ""

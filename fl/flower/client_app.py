@@ -30,7 +30,7 @@ from fl.tasks import registry
 from fl.tasks.base import Site, Task
 from fl.tasks.interface import loaded_parts
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.keep_loaded.run import KeptRun, for_request
+from fl.tasks.keep_loaded.run import LoadedRun, for_request
 from fl.tasks.registry.naming import check_deployable
 from fl.tasks.registry.unloaded import UnloadedTask
 from fl.tasks.trainer import rank_processes
@@ -143,7 +143,7 @@ def _worker_for(message: Message, context: Context, task: Task, training: Traini
     )
 
 
-def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
+def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[Task, LoadedRun | None]:
     """Return a job's task, and what the process keeps for it."""
     name = job.task["name"]
     is_custom = ":" in name

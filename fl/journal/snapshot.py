@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 from fl.errors import BusyError
 from fl.journal import events, live, spool
-from fl.journal.app_run import EARLIER_FILES, FILES, KEPT_FILES, REPLAY
+from fl.journal.app_run import EARLIER_FILES, FILES, REPLAY, RETAINED_FILES
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BROADCAST
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
@@ -29,7 +29,7 @@ from fl.projects import plugins, uploads
 
 log = logging.getLogger(__name__)
 
-_APP_FILES = (EARLIER_FILES, KEPT_FILES, FILES)
+_APP_FILES = (EARLIER_FILES, RETAINED_FILES, FILES)
 CHECKPOINT_EVENTS = (
     events.ModelInitialised,
     events.SumRecorded,

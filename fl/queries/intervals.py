@@ -19,7 +19,7 @@ from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model, quotient
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digit_array, digits_of, fixed_point, number_of
-from fl.queries.observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
+from fl.queries.observation import OTHER_EXAMPLES, Observation, StoredInfluences, observe
 from fl.tasks.base import Site, Task
 from fl.tasks.data.survey import Survey
 from fl.tasks.interface.training import TrainingConfig
@@ -115,7 +115,9 @@ class SquaredInfluences(Query):
         influences = {name: it for name, it in self._influences(observation, site) if name not in concealed}
         earlier = self._earlier(observation, site)
         if self.is_kept:
-            KeptInfluences(model=self.model, alignment=observation.alignment(), influences=influences).save(site.state)
+            StoredInfluences(model=self.model, alignment=observation.alignment(), influences=influences).save(
+                site.state
+            )
         writer = Writer(observation.result.num_examples)
         writer.count(num_units)
         writer.count(int(observation.has_patients))
@@ -159,10 +161,10 @@ class SquaredInfluences(Query):
             elif influence := unit_influence.of_metric(name, self.asked, rows, self.totals):
                 yield name, influence
 
-    def _earlier(self, observation: Observation, site: Site) -> KeptInfluences | None:
+    def _earlier(self, observation: Observation, site: Site) -> StoredInfluences | None:
         if self.other is None:
             return None
-        earlier = KeptInfluences.read(site.state, self.other)
+        earlier = StoredInfluences.read(site.state, self.other)
         if earlier is None:
             raise TaskError("the site has lost its values of the first model", hint="repeat the query", public=True)
         if earlier.alignment != observation.alignment():

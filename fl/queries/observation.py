@@ -190,7 +190,7 @@ def _joined_regression(batches: Sequence[tuple[F64, F64]], count: int) -> tuple[
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class KeptInfluences:
+class StoredInfluences:
     """One model's influences. They hold no identifier."""
 
     model: str
@@ -207,7 +207,7 @@ class KeptInfluences:
         save_json(state, INFLUENCES, fields, arrays)
 
     @classmethod
-    def read(cls, state: SiteState, model: str) -> KeptInfluences | None:
+    def read(cls, state: SiteState, model: str) -> StoredInfluences | None:
         """Return the influences in a site's state, if they are those of this model."""
         fields, arrays = read_json(state, INFLUENCES)
         if fields.get("model") != model:

@@ -40,7 +40,7 @@ BINS_FILE = "bins.json"
 SCORE = "score"
 
 _MANTISSA_STEPS = 2.0**16
-_CURSORS_KEPT = 64
+_CURSORS_RETAINED = 64
 _MAX_OUTPUTS = 16
 _DATE_SUFFIX = "-date"
 
@@ -208,7 +208,7 @@ class Feature:
         """Add what one collector has counted since its last report, and evaluate the window if it is full."""
         before = self.cursors.pop(source, [0] * len(counts))
         self.cursors[source] = counts
-        if len(self.cursors) > _CURSORS_KEPT:
+        if len(self.cursors) > _CURSORS_RETAINED:
             del self.cursors[next(iter(self.cursors))]
         self.window = [total + now - then for total, now, then in zip(self.window, counts, before, strict=True)]
         if sum(self.window) >= WINDOW_ROWS:

@@ -24,7 +24,7 @@ from fl.metrics.unit_influence import Influence
 from fl.protocol.operations import CompareBaseline, TrainBaseline
 from fl.queries import suppression
 from fl.queries.baseline_comparison import Cells, SiteComparison
-from fl.queries.observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe, read_json, save_json
+from fl.queries.observation import OTHER_EXAMPLES, Observation, StoredInfluences, observe, read_json, save_json
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site
 from fl.tasks.interface import loaded_parts
@@ -121,13 +121,13 @@ def _train(job: WorkerJob, operation: TrainBaseline, section: BaselineSection) -
         )
         facts = {"initial_model": initial_model, "rounds": progress.round, **_facts(observation)}
         influences = _own_influences(observation, training.metrics or ())
-        kept = KeptInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
+        kept = StoredInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
         kept.save(site.state)
     return progress.num_examples
 
 
 def _start_afresh(job: WorkerJob) -> None:
-    """Drop what a kept process holds of the other model's training."""
+    """Drop what a loaded process holds of the other model's training."""
     trainer_of(job.task).restart()
     if run := loaded_parts.run_of(job.task):
         run.forget_data()
@@ -183,7 +183,7 @@ def _compare(job: WorkerJob, operation: CompareBaseline, stored: SiteComparison)
         count=observation.rows.num_units, rows=num_rows, sites=1, sites_with_patients=int(observation.has_patients)
     )
     stored = dataclasses.replace(stored, units=units)
-    local = KeptInfluences.read(site.state, _LOCAL)
+    local = StoredInfluences.read(site.state, _LOCAL)
     if not num_rows:
         stored = dataclasses.replace(stored, failure=NO_EXAMPLES)
     elif local is None or local.facts["rounds"] != operation.rounds:
@@ -198,7 +198,7 @@ def _compare(job: WorkerJob, operation: CompareBaseline, stored: SiteComparison)
 
 
 def _with_metrics(
-    stored: SiteComparison, observation: Observation, local: KeptInfluences, asked: Sequence[str], main_metric: str
+    stored: SiteComparison, observation: Observation, local: StoredInfluences, asked: Sequence[str], main_metric: str
 ) -> SiteComparison:
     totals = _totals(observation, asked)
     influences = _own_influences(observation, asked)

@@ -41,7 +41,7 @@ from fl.system.files.digests import DIGESTS, Algorithm
 from fl.system.files.hashes import raw_digest
 
 LEDGER = "ledger.json"
-RECEIPTS_KEPT = 100
+RECEIPTS_RETAINED = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -240,8 +240,8 @@ def _model_digest(arrays: Arrays, algorithm: Algorithm) -> bytes:
 
 
 def _store_receipt(directory: Path, request: Request, receipt: bytes) -> None:
-    """Store a receipt under the current time, and delete all but the newest ``RECEIPTS_KEPT``."""
+    """Store a receipt under the current time, and delete all but the newest ``RECEIPTS_RETAINED``."""
     directory.mkdir(exist_ok=True)
     write_atomic(directory / f"{time.time_ns()}-round-{request.round}.json", receipt)
-    for old in sorted(directory.glob("*.json"))[:-RECEIPTS_KEPT]:
+    for old in sorted(directory.glob("*.json"))[:-RECEIPTS_RETAINED]:
         old.unlink()

@@ -32,7 +32,7 @@ from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, reset
 INDEX = "index.json"
 HISTORIES = "histories.json"
 
-AGGREGATED_KEPT = 3
+AGGREGATED_RETAINED = 3
 """The number of aggregated versions that are always kept, so that a centre can be restored from a recent backup."""
 
 Version = tuple[int, int]
@@ -104,7 +104,7 @@ class StateVersions:
     Attributes:
         store: The site's store for the run's dataset.
         run: The run's id, as in ``StateRef``.
-        keeps_history: Whether more than ``AGGREGATED_KEPT`` versions stay if they are small.
+        keeps_history: Whether more than ``AGGREGATED_RETAINED`` versions stay if they are small.
         history: That of the versions which ``save`` writes; see ``StateRef.present_history``.
     """
 
@@ -132,7 +132,7 @@ class StateVersions:
         values = None if is_replaced else self._read(version)
         warning = reset_warning(ref) if values is None else ""
         others = [other for other in self.aggregated() if other != version]
-        self._write_index([*others, version][-self._num_kept(version) :])
+        self._write_index([*others, version][-self._num_retained(version) :])
         if values is None:
             return StoredState(self), warning
         state = StoredState(self, values, ref.round)
@@ -162,7 +162,7 @@ class StateVersions:
             num_earlier = len(self.aggregated()) + outlook.later_rounds
             # A pod's or a simulated site's deletions take effect only after its new version is stored.
             is_direct = isinstance(self.store, DirectoryStore) and state_space.PodSpace.read(self.store) is None
-            most_earlier = AGGREGATED_KEPT if is_direct else AGGREGATED_KEPT + 1
+            most_earlier = AGGREGATED_RETAINED if is_direct else AGGREGATED_RETAINED + 1
             peak_copies = min(num_earlier, most_earlier) + 1
             request_copies = 1
         else:
@@ -232,13 +232,13 @@ class StateVersions:
     def _read(self, version: Version) -> dict[str, StateArrays] | None:
         return state_file.decode(self.store.read(self._version_key(version)))
 
-    def _num_kept(self, version: Version) -> int:
+    def _num_retained(self, version: Version) -> int:
         """Return how many aggregated versions of this one's size stay. The history yields to a disk that fills."""
         if not self.keeps_history:
-            return AGGREGATED_KEPT
+            return AGGREGATED_RETAINED
         size_bytes = len(self.store.read(self._version_key(version)) or b"")
         num_fitting = state_space.history_length(self.store, size_bytes) if size_bytes else len(self.aggregated())
-        return max(AGGREGATED_KEPT, num_fitting)
+        return max(AGGREGATED_RETAINED, num_fitting)
 
     def _delete_outdated(self, version: Version) -> None:
         """Delete what the centre will no longer name. Later versions stay, because the request may be a delayed one."""

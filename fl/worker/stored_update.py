@@ -53,8 +53,8 @@ _BLOCK_BYTES = 1 << 20
 _RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "is_counted", "withheld")
 
 
-class KeptUpdate(Closing):
-    """The kept update for one request of the stage ``mask``. A new one is written while it is masked, until ``close``.
+class EncryptedUpdate(Closing):
+    """The stored update for one request of the stage ``mask``. A new one is written while it is masked, until ``close``.
 
     Args:
         store: Has the files of ``fl.worker.update_slot``.

@@ -1,4 +1,4 @@
-"""The two files in a site's store through which the runner and a task exchange a kept update.
+"""The two files in a site's store through which the runner and a task exchange a stored update.
 
 They exist only during the task. Without ``OFFER``, as in a simulation, nothing is kept.
 """
@@ -22,7 +22,7 @@ class Offer:
 
     max_bytes: int
     may_train: bool = True
-    """False in a pod that lacks the site's GPU, and was started only to mask a kept update."""
+    """False in a pod that lacks the site's GPU, and was started only to mask a stored update."""
 
     @classmethod
     def read(cls, store: StateStore) -> Offer | None:

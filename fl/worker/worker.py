@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from fl.worker.error_feedback import ErrorFeedback
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
-    from fl.worker.stored_update import KeptUpdate
+    from fl.worker.stored_update import EncryptedUpdate
 
 _RECORD_FREE_WARNINGS = (data_warnings.NO_ACCURACY, data_warnings.RESTARTS_KEEP, *assigned_gpu.WARNINGS)
 """These depend on no record, so they leave the site also when the others may not."""
@@ -195,7 +195,7 @@ class Worker:
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
 
-    def _releasable_result(self, job: WorkerJob, rule: Rule, kept: KeptUpdate | None = None) -> Result:
+    def _releasable_result(self, job: WorkerJob, rule: Rule, kept: EncryptedUpdate | None = None) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
@@ -226,7 +226,7 @@ class Worker:
         if job.state_ref is None or job.arrays is None:
             return Outlook(version=version)
         model_files = 1  # the update, or a baseline's model
-        if job.is_masked or version is None:  # the kept update or a wider vector, or a baseline's progress
+        if job.is_masked or version is None:  # the stored update or a wider vector, or a baseline's progress
             model_files += 1
         if version and self.rounder(job.request):  # the rounding error
             model_files += 1
@@ -267,7 +267,7 @@ class Worker:
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
         contribution = Contribution(job)
-        kept = self._kept_update(job, rule)
+        kept = self._stored_update(job, rule)
 
         def compute_update(_: Arrays) -> LocalUpdate:
             """Called in the stage ``mask``, once the protocol has accepted the server's message."""
@@ -313,17 +313,17 @@ class Worker:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
         return reply
 
-    def _kept_update(self, job: WorkerJob, rule: Rule) -> KeptUpdate | None:
+    def _stored_update(self, job: WorkerJob, rule: Rule) -> EncryptedUpdate | None:
         """Return the place for a masked training's result, if the runner offers one. A private sum is never kept."""
         if self.store is None or job.private or not (rule.is_update and computes(job.request)):
             return None
         offer = Offer.read(self.store)
         if offer is None:
             return None
-        from fl.worker.stored_update import KeptUpdate  # imports cryptography, which other runs do not need
+        from fl.worker.stored_update import EncryptedUpdate  # imports cryptography, which other runs do not need
 
         assert job.secure
-        return KeptUpdate(self.store, offer, job.secure.derive_key(self.site.id, b"fedfleet kept update"))
+        return EncryptedUpdate(self.store, offer, job.secure.derive_key(self.site.id, b"fedfleet kept update"))
 
     def failure_of(self, request: Request, err: Exception, job: WorkerJob | None) -> Failure:
         """Return an error in the form that may leave the site. A rehearsal overrides this to raise it."""

@@ -140,7 +140,7 @@ class Engine(BaseEngine):
             number += 1
         if personalisation.is_pending(self.config, self.state):
             personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
-        self._complete_kept_models()
+        self._complete_retained_models()
         if evidence.is_pending(self.config, self.state):
             evidence.run(self.exchange, self.config, self.credentials)
 
@@ -156,7 +156,7 @@ class Engine(BaseEngine):
         elif number > 1 and not self.exchange.online():
             self.exchange.await_reconnection(f"round {number}", self._last_survivors(number))
 
-    def _complete_kept_models(self) -> None:
+    def _complete_retained_models(self) -> None:
         retained_models.warn_about_best_by(self.exchange, self.config)
         for number in dict.fromkeys(filter(None, (self.state.committed_rounds, self._best_to_keep()))):
             sites: Collection[str] = self.state.evaluating_sites(number)

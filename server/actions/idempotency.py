@@ -20,7 +20,7 @@ from fl.errors import InputError
 from fl.web import sealing
 from server.settings.submission import check_idempotency_key
 from server.store import Store
-from server.store.tables import KeptAnswer, Run
+from server.store.tables import FormAnswer, Run
 
 ANSWER_DAYS = 31
 """Longer than any session, whose forms are not accepted after its end."""
@@ -60,13 +60,13 @@ class Idempotency:
         name = sealing.name_of(secret)
         with store.write() as session:
             now_s = time.time()
-            session.execute(delete(KeptAnswer).where(KeptAnswer.expires_s < now_s))
-            kept = session.get(KeptAnswer, name)
+            session.execute(delete(FormAnswer).where(FormAnswer.expires_s < now_s))
+            kept = session.get(FormAnswer, name)
             if kept is not None:
                 return sealing.unseal(secret, kept.sealed)
             answer = act(session)
             expires_s = now_s + ANSWER_DAYS * 86_400
-            session.add(KeptAnswer(name=name, sealed=sealing.seal(secret, answer), expires_s=expires_s))
+            session.add(FormAnswer(name=name, sealed=sealing.seal(secret, answer), expires_s=expires_s))
         return answer
 
     def check_unused(self, session: Session, user: str) -> None:

@@ -501,7 +501,7 @@ class RunActions:
         home = self._context.home
         journal = (home.runs / run.name).resolve()
         if run.state == DELETED or not retained_files.code_files(journal):  # a backup may have left the journal out
-            journal = retained_files.kept_code(home, run.name).resolve()
+            journal = retained_files.retained_code(home, run.name).resolve()
         if ":" in task and (upload := uploads.load(journal)):
             uploads.check(task, upload)
             return None, upload

@@ -28,7 +28,7 @@ MAX_RUNNING_S = 12 * 3600.0
 
 
 class KeptWork:
-    """Answers the sites' reports of kept work.
+    """Answers the sites' reports of retained work.
 
     Args:
         store: Has the runs' states. Without it, no run is ever resumed.

@@ -66,7 +66,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(admission, calls.router, counters)
-        self._kept_work = KeptWork(store, calls.router)
+        self._retained_work = KeptWork(store, calls.router)
         self._uploads = stripes.Uploads()
         self._clocks = Clocks()
         self.duplicates = Duplicates(admission.nodes, admission.registry)
@@ -197,10 +197,10 @@ class LinkService(link_pb2_grpc.LinkServicer):
             await self._exchange.serve(node, context)
 
     async def Activity(self, request: link.ActivityReport, context: Context) -> link.ActivityReply:
-        """Record the states of a site's requests, and return which of its kept work is unwanted."""
+        """Record the states of a site's requests, and return which of its retained work is unwanted."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
             request_states.note_report(node, request)
-            return await self._kept_work.answer(node, request)
+            return await self._retained_work.answer(node, request)
 
     async def Report(self, request: link.SiteReport, context: Context) -> link.ReportReply:
         """Store a site's status report."""

@@ -19,7 +19,7 @@ from server.store.tables import Site
 Marks = Mapping[str, str]
 
 
-class KeptMarks:
+class StoredMarks:
     """The marks of all sites: in memory for each report, and in the store once the registry is flushed. Thread-safe."""
 
     def __init__(self, store: Store) -> None:

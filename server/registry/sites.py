@@ -30,7 +30,7 @@ from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
-from server.registry.marks import KeptMarks
+from server.registry.marks import StoredMarks
 from server.store import Store, availability_history, run_traffic, site_revisions
 from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, GatewayHeartbeat, Key, Request, Served, Site, Tally, Token
@@ -101,7 +101,7 @@ class Registry:
     def __init__(self, store: Store, *, now: Callable[[], float] = time.time) -> None:
         self.store = store
         self.now = now
-        self.marks = KeptMarks(store)
+        self.marks = StoredMarks(store)
         self._known: dict[bytes, Admitted | RefusedError] = {}
         self._lock = threading.Lock()
         self._buffer_lock = threading.Lock()  # never held during a query, because the gateway's event loop takes it

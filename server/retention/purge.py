@@ -87,7 +87,7 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
     for path in (path for number in deleted_models for path in retained_files.model_files(home, number)):
         _remove(path)
     if not rounds:
-        _remove(retained_files.kept_code(home, name))
+        _remove(retained_files.retained_code(home, name))
     while _remove_rows(store, run.number, rounds, now_s):
         if should_stop():
             return False

@@ -31,9 +31,9 @@ def model_files(home: Home, number: int) -> list[Path]:
     return [copy, ancestry.sidecar(copy), ancestry.guarantee_file(copy)]
 
 
-def kept_code(home: Home, run: str) -> Path:
+def retained_code(home: Home, run: str) -> Path:
     """Return the directory with the custom task of a run that was deleted, or restored without its journal."""
-    return home.kept_code / run
+    return home.retained_code / run
 
 
 def code_files(journal: Path) -> list[Path]:
@@ -62,10 +62,10 @@ def keep_models(home: Home, run: str, models: Collection[Model]) -> None:
             with target.open("rb") as file:
                 os.fsync(file.fileno())
     for source in code_files(journal):
-        target = kept_code(home, run) / source.relative_to(journal)
+        target = retained_code(home, run) / source.relative_to(journal)
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(target, source.read_bytes(), mode=0o600)
-    for directory in (*kept_code(home, run).glob("**/"), kept_code(home, run).parent, home.models, home.path):
+    for directory in (*retained_code(home, run).glob("**/"), retained_code(home, run).parent, home.models, home.path):
         if directory.is_dir():
             sync_directory(directory)
 

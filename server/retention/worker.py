@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 POLICY_ACTOR = Actor(who="the retention policy", via="controller")
 PURGE_EVERY_S, POLICY_EVERY_S = 5.0, 600.0
-_EXPIRED_TOKEN_KEPT_S = 90 * 86_400.0
+_EXPIRED_TOKEN_RETAINED_S = 90 * 86_400.0
 
 
 class RetentionWorker:
@@ -165,7 +165,7 @@ class RetentionWorker:
         other = aliased(AccessToken)
         has_parent = exists().where(other.sha256 == AccessToken.parent)
         has_child = exists().where(other.parent == AccessToken.sha256)
-        is_old = (AccessToken.expires_s < self._now() - _EXPIRED_TOKEN_KEPT_S) & ~(has_parent & has_child)
+        is_old = (AccessToken.expires_s < self._now() - _EXPIRED_TOKEN_RETAINED_S) & ~(has_parent & has_child)
         with self._store.read() as session:
             has_old = session.scalar(select(AccessToken.sha256).where(is_old).limit(1)) is not None
         if has_old:

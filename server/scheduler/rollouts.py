@@ -36,7 +36,7 @@ MAX_DUTY = 0.05
 PRUNE_INTERVAL_S = 3600.0
 KEEP_UNUSED_S = 86_400.0
 """Minimum age of a deleted artifact, so that an interrupted ``fl model release`` need not upload it again."""
-KEPT_RELEASES = 2
+RETAINED_RELEASES = 2
 """The artifacts of this many fleet-wide releases are kept: the current one, and the one that a withdrawal restores."""
 ACTOR = Actor(who="fl", via="controller")
 
@@ -117,7 +117,7 @@ class Rollouts:
             needed, fleet_wide = set(), defaultdict[tuple[str, str], int](int)
             live = select(Rollout).where(Rollout.state.not_in(releases.ENDED)).order_by(Rollout.number.desc())
             for row in session.scalars(live):
-                if fleet_wide[row.project, row.alias] < KEPT_RELEASES:
+                if fleet_wide[row.project, row.alias] < RETAINED_RELEASES:
                     needed.add(self._home.artifact(row.project, row.digest))
                     fleet_wide[row.project, row.alias] += releases.audience(row) is None
             for path in set(self._home.artifacts.glob("*/*")) - needed:

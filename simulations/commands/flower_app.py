@@ -59,7 +59,7 @@ def run_app(
     journal = out if backend == "ray" else _destination(directory, out)
     _warn_if_not_deployable(directory)
     redirect = contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext()
-    with redirect, _naming_kept_model(journal):
+    with redirect, _naming_retained_model(journal):
         result = simulate_app(
             directory,
             sites=sites,
@@ -89,7 +89,7 @@ def run_app(
 
 
 @contextlib.contextmanager
-def _naming_kept_model(journal: Path | None) -> Iterator[None]:
+def _naming_retained_model(journal: Path | None) -> Iterator[None]:
     """Print where the model is if the app fails, or is interrupted, after one was stored."""
     try:
         yield

@@ -35,7 +35,7 @@ MAX_WIDTH_GPU = 256
 MAX_WIDTH_CONVOLUTION = 8
 """The same limit for convolutional models, which are computed per site: small enough to fit in the CPU cache."""
 
-TRIAL_COPIES_BYTES, KEPT_COPIES_BYTES = 64 << 20, 4 << 20
+TRIAL_COPIES_BYTES, RETAINED_COPIES_BYTES = 64 << 20, 4 << 20
 """Memory for copies of a task's arrays, to undo changes: during the trial, and for the rest of the run."""
 
 
@@ -91,7 +91,7 @@ class ExecutorFactory:
         """
         if plan == Plan():
             return self.sequential
-        state = self.snapshot(copies_bytes=KEPT_COPIES_BYTES if plan.workers == 1 else 0)
+        state = self.snapshot(copies_bytes=RETAINED_COPIES_BYTES if plan.workers == 1 else 0)
 
         def make() -> Executor:
             if plan.workers > 1:

@@ -80,7 +80,7 @@ FIGURES = {
     "Access token": [
         f"{users.TOKEN_DAYS:g} days",
         f"{users.MAX_TOKEN_DAYS:g} days",
-        days(worker._EXPIRED_TOKEN_KEPT_S),
+        days(worker._EXPIRED_TOKEN_RETAINED_S),
         days(expiring.WARNING_S),
         days(expiring.MIN_TOKEN_LIFE_S),
     ],
@@ -95,7 +95,7 @@ FIGURES = {
     "Input of a form whose session had ended": [hours(drafts.LIFETIME_S), f"{drafts.MAX_DRAFTS} drafts"],
     "Join token": [f"{ENROLMENT.token_hours:g} hours"],
     "Recording of a Flower app": [f"{AppsConfig().replay_limit_gib:g} GiB"],
-    "Released ONNX files": [f"last {rollouts.KEPT_RELEASES}", hours(rollouts.KEEP_UNUSED_S)],
+    "Released ONNX files": [f"last {rollouts.RETAINED_RELEASES}", hours(rollouts.KEEP_UNUSED_S)],
     "Uploaded weights, partial uploads": [hours(uploaded_files.MIN_AGE_S)],
     "Files and messages in transit": [minutes(files.RETENTION_S)],
     "Pipeline history": [f"{pipelines.HISTORY_LIMIT} executions", days(pipelines.DELETED_HISTORY_S)],
@@ -109,7 +109,7 @@ FIGURES = {
         days(expiring.MIN_BACKUP_AGE_S),
     ],
     "Rollout state": [mib(supervision.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],
-    "Converted weights, unpacked bases": [days(user_cache.KEPT_S)],
+    "Converted weights, unpacked bases": [days(user_cache.RETAINED_S)],
     "Approval of a study": [
         days(upkeep.STUDY_IN_USE_S),
         days(upkeep.APPROVAL_WARNING_S),
@@ -124,15 +124,20 @@ FIGURES = {
     "Console's certificate": [f"{certificate.VALID_FOR.days} days"],
     "Privacy budget": [f"{100 * upkeep.BUDGET_WARNING_SHARE:g} % of"],
     "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
-    "State of Flower apps": [days(app_state_store.KEPT_S), f"{SITE.app_state_mib} MiB"],
+    "State of Flower apps": [days(app_state_store.RETAINED_S), f"{SITE.app_state_mib} MiB"],
     "Unpacked apps and their packages": [f"{clientapp.MAX_UNPACKED_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
-    "Work directories": [days(work_directories.KEPT_S), f"{work_directories.MAX_KEPT} directories"],
-    "Spool": [days(inbox.RUN_KEPT_S), days(stored_replies.KEPT_S), days(studies.KEPT_S), f"{SITE.outbox_mib} MiB"],
+    "Work directories": [days(work_directories.RETAINED_S), f"{work_directories.MAX_KEPT} directories"],
+    "Spool": [
+        days(inbox.RUN_RETAINED_S),
+        days(stored_replies.RETAINED_S),
+        days(studies.RETAINED_S),
+        f"{SITE.outbox_mib} MiB",
+    ],
     "Site's logs": [mib(supervision.MAX_LOG_BYTES), mib(access_log.MAX_BYTES), f"{access_log.OLD_FILES} copies"],
     "Model server's certificate": [f"{credentials.EXPIRY_WARNING.days} days"],
     "Identity Secret": [f"{MAX_LEDGER_BYTES >> 10} KiB"],
     "K3s and MicroK8s certificates": [days(renewal.RENEW_BEFORE_S), f"{doctor.CERTIFICATE_DAYS} days"],
-    "Pinned images": [f"{pins.VERSIONS_KEPT} versions"],
+    "Pinned images": [f"{pins.VERSIONS_RETAINED} versions"],
 }
 """The figures of each row, in their order."""
 

@@ -1,4 +1,4 @@
-"""A project runs in a kept process, in task pods and in data-parallel replicas, after one approval at each site."""
+"""A project runs in a loaded process, in task pods and in data-parallel replicas, after one approval at each site."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Tasks whose habits could make a kept process differ from a new one. They print each read and each new model."""
+"""Tasks whose habits could make a loaded process differ from a new one. They print each read and each new model."""
 
 import dataclasses
 import functools

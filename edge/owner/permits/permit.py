@@ -65,7 +65,7 @@ class Permit:
             policy = _valid_policy(home)
             dataset = self._valid_dataset(home, site)
             self._readmit(home, policy or self.policy, dataset or self.dataset)
-            site_pause.check_since(home, self.last_pause_ns)  # last, because it alone leaves the kept work
+            site_pause.check_since(home, self.last_pause_ns)  # last, because it alone leaves the retained work
         except InputError as err:
             return Verdict(refusal=err)
         except (FLError, OSError):

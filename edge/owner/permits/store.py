@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from edge.owner.permits.permit import Permit
 
 FORMAT = 1
-OF_KEPT_REPLY = "permit.json"
+OF_STORED_REPLY = "permit.json"
 ORPHAN_S = 3600.0
 """The age from which a permit is deleted if the outbox does not have its reply."""
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Withheld:
-    """A task, a reply or a kept update that is held back. Both methods raise ``StorageError``.
+    """A task, a reply or a stored update that is held back. Both methods raise ``StorageError``.
 
     Args:
         home: The state directory.

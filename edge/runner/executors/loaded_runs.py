@@ -79,7 +79,7 @@ class _Postponed:
     ask_at: float = 0.0
 
 
-class KeptRuns:
+class LoadedRuns:
     """The runs for which the executor may keep a process, a pod, a GPU or a working copy.
 
     Args:

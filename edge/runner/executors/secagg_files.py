@@ -31,7 +31,7 @@ LEDGER = "ledger.json"
 LEDGERS = (LEDGER, FILE, HEAD)
 """The ledgers that every site has. Each population adds a privacy ledger and its head."""
 _RECEIPT = re.compile(r"receipts/[0-9]{1,20}-round-[0-9]{1,9}\.json")
-RECEIPTS_KEPT = 100
+RECEIPTS_RETAINED = 100
 MAX_BYTES = 16 * 1024 * 1024
 _ADDED = ".added"
 """Follows a privacy ledger's name in an upload that has only its new lines."""
@@ -130,7 +130,7 @@ def keep(path: Path, directory: Path) -> None:
         for name in sorted(uploaded, key=lambda name: name.endswith(".head")):
             (directory / name).parent.mkdir(mode=0o700, exist_ok=True)
             write_atomic(directory / name, uploaded[name], mode=0o600)
-    for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_KEPT]:
+    for old in sorted((directory / "receipts").glob("*.json"))[:-RECEIPTS_RETAINED]:
         old.unlink()
 
 

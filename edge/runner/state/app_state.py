@@ -21,7 +21,7 @@ from pathlib import Path
 
 from edge.request import SiteRequest
 from edge.runner.state import reply_file
-from edge.runner.state.app_state_store import KEPT_S, REPLY, REPLY_SHARE, STATE, Content, Head, Store
+from edge.runner.state.app_state_store import REPLY, REPLY_SHARE, RETAINED_S, STATE, Content, Head, Store
 from edge.runner.task import clientapp
 from fl.errors import RefusedError
 from fl.flower import node
@@ -108,7 +108,7 @@ class AppState:
                 state = (self._directory / (STATE + digest)).read_bytes()
             except FileNotFoundError:
                 raise RefusedError(
-                    f"the site has deleted the run's context.state, which it keeps for at most {KEPT_S // 86400} days "
+                    f"the site has deleted the run's context.state, which it keeps for at most {RETAINED_S // 86400} days "
                     "after the last request",
                     hint=NEW_RUN,
                 ) from None

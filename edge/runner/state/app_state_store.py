@@ -29,7 +29,7 @@ MAX_REPLIES = 32
 """Number of replies that are kept per run."""
 REPLY_SHARE = 0.25
 """The share of the disk limit that one run's replies may take. Its newest reply is always kept."""
-KEPT_S = 30 * 86400
+RETAINED_S = 30 * 86400
 """How long a run's state and replies are kept after its last request."""
 EVICTABLE_AFTER_S = 86400
 """How long a run must have been idle before its state makes room for another run."""
@@ -148,7 +148,7 @@ class Store:
         if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
             for idle_s, run in self._runs():
-                if idle_s > KEPT_S:
+                if idle_s > RETAINED_S:
                     _delete(run, keep={HEAD})
             self._measure()
 

@@ -21,7 +21,7 @@ from edge.home import Home
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.state.site_state import SWEEP_INTERVAL_S
 from edge.runner.task.task_state import TaskState
-from edge.spool.inbox import RUN_KEPT_S
+from edge.spool.inbox import RUN_RETAINED_S
 from fl.causes import Cause
 from fl.console import human_bytes
 from fl.errors import ConfigError
@@ -70,7 +70,7 @@ class SentBases:
         if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
             for used_s, digest in self._removable():
-                if used_s < time.time() - RUN_KEPT_S:
+                if used_s < time.time() - RUN_RETAINED_S:
                     self._remove(digest)
 
     def _fetch(self, admitted: Description, message_id: str, beat: Callable[[], None]) -> Description:

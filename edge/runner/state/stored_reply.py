@@ -6,7 +6,7 @@ of the policy is enforced inside the task. The reply is also bound to the metada
 the task read them, so that it cannot outlast a deleted row.
 
 The first task has already written the site state and the rounding error, and charged the ledger. Only another training
-of the same run could replace those files, and it deletes the kept reply before it starts.
+of the same run could replace those files, and it deletes the stored reply before it starts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FREE_SPACE_FACTOR = 6
 """A reply is kept only with this multiple of its size free. A round with 16-bit updates needs five."""
 
 
-class KeptReply:
+class RepeatableReply:
     """The place for the reply to one admitted request.
 
     Args:

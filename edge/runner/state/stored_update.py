@@ -1,7 +1,7 @@
 """Stores a run's encrypted update between the attempts of a secure round; see ``fl.worker.stored_update``.
 
-The file is one of the site's kept replies, so the link deletes it with them. A task gets it, and returns a new one, as
-a part of its site state. The runner erases it before the task of the stage ``unmask`` starts.
+The file is one of the site's stored replies, so the link deletes it with them. A task gets it, and returns a new one,
+as a part of its site state. The runner erases it before the task of the stage ``unmask`` starts.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from fl.system.files.file_errors import writing
 from fl.worker.update_slot import PREFIX, UPDATE, Offer
 
 KIND = "masked"
-"""Takes the place of the message type in the name of the kept reply."""
+"""Takes the place of the message type in the name of the stored reply."""
 
 
 def erase(home: Home, run: str) -> None:
-    """Durably delete a run's kept update; raises ``StorageError``."""
+    """Durably delete a run's stored update; raises ``StorageError``."""
     for entry in _entries(home, run):
         with writing(entry.path), contextlib.suppress(FileNotFoundError):  # the link deletes entries too
             shutil.rmtree(entry.path)
@@ -60,7 +60,7 @@ class UpdateKeeper:
 
     @contextlib.contextmanager
     def offered(self, state: TaskState, *, on_kept: Callable[[Path], None] = lambda path: None) -> Iterator[TaskState]:
-        """Enclose the task, and yield its state with the kept update, if there is one.
+        """Enclose the task, and yield its state with the stored update, if there is one.
 
         ``on_kept`` gets the directory of the update that is kept afterwards, also if the task was cancelled.
 

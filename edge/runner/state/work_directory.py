@@ -41,7 +41,7 @@ class WorkDirectory:
 
     @contextlib.contextmanager
     def offered(self, received: Path, release: Callable[[], None]) -> Iterator[None]:
-        """Enclose the executor's ``run``. ``release`` ends a kept process, which may rely on files that are gone.
+        """Enclose the executor's ``run``. ``release`` ends a loaded process, which may rely on files that are gone.
 
         Raises:
             StorageError: If the directory cannot be created.

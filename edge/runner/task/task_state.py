@@ -32,6 +32,6 @@ class TaskState:
         """Return the keys of the files that the task may read."""
         answers = [f"{prefix}/{ANSWER}" for prefix in sorted(self.prefixes)]
         keys = [*needed_keys(self.store, self.ref, self.rounding), *answers, OFFER, UPDATE, Order.KEY]
-        if self.ref and (self.store.path / UPDATE).exists():  # the version that belongs to the kept update
+        if self.ref and (self.store.path / UPDATE).exists():  # the version that belongs to the stored update
             keys += StateVersions(self.store, self.ref.run).later_keys(self.ref)[-1:]
         return keys

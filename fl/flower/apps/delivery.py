@@ -31,7 +31,7 @@ UNKNOWN_NODE_TIMEOUT_S = 45.0
 """How long a message waits for a node that has not been online since this process started."""
 _FLOWER_TIMEOUT_S = 3600.0
 """The default timeout of Flower's ``Strategy.start``. Time behind other runs does not count towards it."""
-MAX_KEPT_PER_NODE = 4
+MAX_STORED_PER_NODE = 4
 """Number of a node's latest messages that stay in memory for resending while they are unanswered."""
 
 
@@ -193,7 +193,7 @@ class Delivery(AppGrid):
                 ids[number], self._unanswered[key] = key, message
                 latest = self._latest[message.metadata.dst_node_id]
                 latest.append(key)
-                if len(latest) > MAX_KEPT_PER_NODE and (oldest := latest.popleft()) in self._unanswered:
+                if len(latest) > MAX_STORED_PER_NODE and (oldest := latest.popleft()) in self._unanswered:
                     self._unanswered[oldest] = None  # frees the model of a straggler
         return ids
 

@@ -58,7 +58,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     secure, request, payload, arrays = stage_of(message, context)
     site, release = site_of(context), releases.of_request(request)
     is_count = COUNT in stage_record
-    kept = stored_training.KeptTraining(context, str(stage_record.get(STEP)), is_count=is_count)
+    kept = stored_training.StoredTraining(context, str(stage_record.get(STEP)), is_count=is_count)
     if is_count:
         arrays = PLACEHOLDER_LAYOUT.split(np.zeros(1, np.float32))
     elif request.stage == "agree":
@@ -153,7 +153,7 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
 
 
 def _train(
-    message: Message, context: Context, call_next: ClientAppCallable, kept: stored_training.KeptTraining
+    message: Message, context: Context, call_next: ClientAppCallable, kept: stored_training.StoredTraining
 ) -> LocalUpdate:
     """Call the app's train function, and return its update to the received model."""
     before = {name: array.numpy() for name, array in model_of(message.content, "the request")[1].items()}

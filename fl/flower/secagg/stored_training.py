@@ -30,7 +30,7 @@ MAX_STATE_BYTES = 256 << 20
 _OWN_RECORDS = (node.RECORD, node.RELEASE, node.KEPT)
 
 
-class KeptTraining:
+class StoredTraining:
     """The training for one request of the stage ``mask``.
 
     Args:

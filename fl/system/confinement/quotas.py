@@ -91,7 +91,7 @@ def trim(directory: Path, *, max_bytes: int, max_entries: int, max_depth: int = 
         max_bytes, max_entries = max_bytes - needed_bytes, max_entries - needed_entries
         for parent in parents:
             del folders[parent]
-    for folder in reversed(folders):  # those without a kept file, children first
+    for folder in reversed(folders):  # those without a retained file, children first
         folder.rmdir()
 
 

@@ -44,11 +44,11 @@ if TYPE_CHECKING:
 
     from fl.tasks.export.serving import ServingModule
 
-__all__ = ["KEPT_BYTES", "SUFFIXES", "Images", "decode"]
+__all__ = ["CACHED_BYTES", "SUFFIXES", "Images", "decode"]
 
 log = logging.getLogger(__name__)
 
-KEPT_BYTES = 1 << 30
+CACHED_BYTES = 1 << 30
 """Size of a dataset's cache of decoded images. Images that do not fit are decoded on every access."""
 
 _CENTRE = Site("centre")
@@ -543,7 +543,7 @@ def _lazy_dataset(found: ImageListing, chosen: I64, task: Images, *, checks_fram
 
         def __init__(self) -> None:
             self.targets = labels  # as in torchvision, so that counting classes decodes no image
-            self._cache = DecodedCache(KEPT_BYTES)
+            self._cache = DecodedCache(CACHED_BYTES)
             self._checks_frames = checks_frames
 
         def __len__(self) -> int:

@@ -1,6 +1,6 @@
 """What a site's process keeps between the requests of a run: the task, its data and its model.
 
-``keep_loaded.run.KeptRun`` holds them. This is its interface for the code that reads data and builds models.
+``keep_loaded.run.LoadedRun`` holds them. This is its interface for the code that reads data and builds models.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class Keeper(Protocol):
-    """See ``keep_loaded.run.KeptRun``, which imports the modules that use this one."""
+    """See ``keep_loaded.run.LoadedRun``, which imports the modules that use this one."""
 
     task: Any
     may_stay: bool

@@ -76,10 +76,10 @@ class _Model:
     snapshot: ModelSnapshot
 
 
-_latest: list[KeptRun] = []
+_latest: list[LoadedRun] = []
 
 
-def for_request(key: object, create: Callable[[], Task]) -> KeptRun:
+def for_request(key: object, create: Callable[[], Task]) -> LoadedRun:
     """Return what the process has kept under this key. If it may not stay, the result serves only this request."""
     may_stay = task_process.current().may_stay
     if may_stay and _latest and _latest[0].key == key and _latest[0].pid == os.getpid():
@@ -88,13 +88,13 @@ def for_request(key: object, create: Callable[[], Task]) -> KeptRun:
     else:
         if _latest:
             _latest.pop().forget()
-        run = KeptRun(key, create(), may_stay=may_stay)
+        run = LoadedRun(key, create(), may_stay=may_stay)
     if may_stay:
         _latest.append(run)
     return run
 
 
-class KeptRun:
+class LoadedRun:
     """A task with its data and its model. The task object stays too, because a reader may have set its attributes."""
 
     def __init__(self, key: object, task: Task, *, may_stay: bool) -> None:

@@ -1,8 +1,8 @@
 """Removes what a request has added to a copy of a project, because a new pod would not find it there.
 
-A kept process, a new process and a simulated site then give the same model, even if ``fit`` resumes from its own
+A loaded process, a new process and a simulated site then give the same model, even if ``fit`` resumes from its own
 checkpoint. What an import, a reader or ``Task.model`` has written stays for as long as the process does: a new pod
-would write it again, and the kept data may still read it.
+would write it again, and the loaded data may still read it.
 """
 
 from __future__ import annotations

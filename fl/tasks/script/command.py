@@ -48,7 +48,7 @@ class LocatedScript(Command, Task):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """All that a script's process is started with. A kept process serves only requests with an equal one."""
+    """All that a script's process is started with. A loaded process serves only requests with an equal one."""
 
     interpreter: str
     arguments: tuple[str, ...]

@@ -25,7 +25,7 @@ from fl.metrics.pooled import MEAN_METRICS
 from fl.tasks.data import batches
 from fl.tasks.runtime import memory
 
-MAX_KEPT_VALUES = 1 << 24
+MAX_STORED_VALUES = 1 << 24
 NUM_PROBED_BATCHES = 8
 
 Metrics = Callable[[Any, Any], Mapping[str, Any]]
@@ -107,9 +107,9 @@ class CustomMetrics:
 
     def keep(self, examples: Examples) -> None:
         """Keep a measured batch. It is copied, because it may be a view of a large or reused tensor."""
-        if self._num_values <= MAX_KEPT_VALUES:
+        if self._num_values <= MAX_STORED_VALUES:
             self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches.leaves(examples.pair))
-        if self._num_values <= MAX_KEPT_VALUES or not self._kept:
+        if self._num_values <= MAX_STORED_VALUES or not self._kept:
             self._kept.append(Examples(examples.count, copied(examples.pair)))
 
     def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> Corrections:

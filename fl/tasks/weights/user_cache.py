@@ -11,7 +11,7 @@ from pathlib import Path
 
 from fl.system.installation.cache import cache_directory
 
-KEPT_S = 90 * 86_400.0
+RETAINED_S = 90 * 86_400.0
 _ENTRY = re.compile(r".*-[0-9a-f]{32}\.safetensors|[0-9a-f]{64}|tmp\w{8}")
 """A conversion, a base, or the temporary directory of a killed process. Other files are left alone."""
 
@@ -28,7 +28,7 @@ def note_use(entry: Path) -> None:
             os.utime(entry)
     for other in entry.parent.glob("*"):
         with contextlib.suppress(OSError):  # the cache may be read-only, or another process was faster
-            is_expired = other != entry and other.lstat().st_mtime < time.time() - KEPT_S
+            is_expired = other != entry and other.lstat().st_mtime < time.time() - RETAINED_S
             if not (is_expired and _ENTRY.fullmatch(other.name)):
                 continue
             if other.is_dir():

@@ -5,7 +5,7 @@ from server.store.tables.audit import Audit
 from server.store.tables.backfills import Backfill
 from server.store.tables.base import Base
 from server.store.tables.device_logins import DeviceLogin
-from server.store.tables.forms import FormDraft, KeptAnswer
+from server.store.tables.forms import FormAnswer, FormDraft
 from server.store.tables.history import AvailabilityBucket, RoundBucket
 from server.store.tables.models import Alias, DeletedModel, Model, ModelResult
 from server.store.tables.notifications import Notification, Recipient
@@ -41,9 +41,9 @@ __all__ = [
     "Event",
     "Execution",
     "Failure",
+    "FormAnswer",
     "FormDraft",
     "GatewayHeartbeat",
-    "KeptAnswer",
     "Key",
     "Metric",
     "MetricSummary",

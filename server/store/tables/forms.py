@@ -11,7 +11,7 @@ from sqlalchemy.orm import Mapped, mapped_column
 from server.store.tables.base import Base
 
 
-class KeptAnswer(Base):
+class FormAnswer(Base):
     """The answer to a request with an idempotency key. It may contain a new token."""
 
     __tablename__ = "kept_answers"

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO
 
 from fl.config.names import printable
 from fl.errors import BusyError, InputError
-from fl.journal.app_run import KEPT_FILES, output_directory
+from fl.journal.app_run import RETAINED_FILES, output_directory
 from server.home import Home
 from server.store.tables import Run
 from server.views.page import NotFoundError, Page, check_limit
@@ -80,7 +80,7 @@ def walk(root: Path, folder: tuple[str, ...] = (), after: tuple[str, ...] = ()) 
             names = os.listdir(descriptor)
         except (FileNotFoundError, NotADirectoryError):  # the app has not started, or has just removed it
             return
-        kept = [KEPT_FILES] if not folder and (root.parent / KEPT_FILES).is_dir() else []
+        kept = [RETAINED_FILES] if not folder and (root.parent / RETAINED_FILES).is_dir() else []
         for name in sorted({*names, *kept}):
             if (parts := (*folder, name)) < after[: len(parts)]:
                 continue
@@ -110,7 +110,7 @@ def _skip_reason(parts: Sequence[str], mode: int, parent: int) -> str:
 
 def _open(root: Path, parts: Sequence[str], flags: int = 0) -> int:
     flags |= os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # opening a named pipe would block
-    if parts and parts[0] == KEPT_FILES and (root.parent / KEPT_FILES).is_dir():
+    if parts and parts[0] == RETAINED_FILES and (root.parent / RETAINED_FILES).is_dir():
         root = root.parent  # shown among the app's files, but stored outside its reach and its quota
     descriptor = os.open(root, flags)
     for part in parts:

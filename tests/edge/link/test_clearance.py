@@ -192,7 +192,7 @@ async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it
     orphan.touch()
     for path in (needed, orphan):
         os.utime(path, (0, 0))
-    monkeypatch.setattr(clearance, "KEPT_POLL_S", 0)  # before the link has verified the reply's file
+    monkeypatch.setattr(clearance, "RETAINED_POLL_S", 0)  # before the link has verified the reply's file
     async with link(it):
         await until(lambda: not orphan.exists())
     assert needed.exists()

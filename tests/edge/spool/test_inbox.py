@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from edge.spool.inbox import APP_KEPT_S, RUN_KEPT_S
+from edge.spool.inbox import APP_RETAINED_S, RUN_RETAINED_S
 from fl.causes import Reason
 from fl.errors import RefusedError
 from fl.flower.wire import messages
@@ -81,7 +81,7 @@ def test_unused_runs_contexts_and_apps_expire(node):
     inbox, digest = node.inbox, run_for(APP).fab_hash
     node.pack(APP, run_id=1)
     inbox.store_context(1, b"state")
-    for age_s, kept in ((APP_KEPT_S - 60, 3), (RUN_KEPT_S - 60, 2), (RUN_KEPT_S + 60, 0)):
+    for age_s, kept in ((APP_RETAINED_S - 60, 3), (RUN_RETAINED_S - 60, 2), (RUN_RETAINED_S + 60, 0)):
         for path in node.home.inbox.glob("*/*"):
             os.utime(path, (0, time.time() - age_s))
         inbox.sweep()

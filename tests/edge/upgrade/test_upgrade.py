@@ -396,7 +396,7 @@ def test_the_kept_work_of_0_5_0_stays_until_its_study_is_revoked(tmp_path):
         os.utime(directory, (0, time.time() - 3600))
     erase_withdrawn(home, home.site())
     assert [directory.exists() for directory in kept] == [True, True]
-    study_id = permits.read(home, kept[0] / permits.OF_KEPT_REPLY).study_id
+    study_id = permits.read(home, kept[0] / permits.OF_STORED_REPLY).study_id
     (entry,) = (entry for entry in store.entries(home) if entry.id == study_id)
     decisions.revoke(home, reloading.current(home.policy), entry, "no longer wanted")
     erase_withdrawn(home, home.site())

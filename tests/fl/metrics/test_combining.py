@@ -140,7 +140,7 @@ def test_ratio_metrics_are_pooled_and_a_listed_sensitivity_is_derived_from_the_l
 @MODES
 @pytest.mark.extended
 def test_a_metric_that_one_site_has_only_for_batches_is_not_reported(mode, monkeypatch):
-    monkeypatch.setattr(custom_metrics, "MAX_KEPT_VALUES", 3 * 150)
+    monkeypatch.setattr(custom_metrics, "MAX_STORED_VALUES", 3 * 150)
     result = simulated(inline(metrics={"f1_score": harmonic}), 2, **mode)
     for number in (1, 2):
         assert not [name for name in result.round(number).evaluated["sites"].metrics if "f1" in name]

@@ -11,7 +11,7 @@ from fl.tasks import Site
 from fl.tasks.data.loading import loaders, training_set
 from fl.tasks.data.loading.training_set import FIXED_SAMPLE, RESAMPLED
 from fl.tasks.interface import loaded_parts
-from fl.tasks.keep_loaded.run import KeptRun
+from fl.tasks.keep_loaded.run import LoadedRun
 
 X = torch.randn(1000, 6, generator=torch.Generator().manual_seed(0))
 IDS = torch.arange(1000)
@@ -90,5 +90,5 @@ def test_a_sample_is_drawn_again_where_the_sets_stay_disjoint_and_otherwise_give
     assert len(set(trained)) == (3 if expected == RESAMPLED else 1)
     assert all(map(identifiers(loaders.read(task, Site("a"), "evaluation")).isdisjoint, trained))
     assert len(set(rounds(secret=5))) == 1
-    with loaded_parts.using(KeptRun("run", task, may_stay=True)), data_warnings.collect():
+    with loaded_parts.using(LoadedRun("run", task, may_stay=True)), data_warnings.collect():
         assert rounds() == trained

@@ -8,7 +8,7 @@ from sqlalchemy import event, func, select, update
 from fl.errors import StorageError
 from server.actions import sign_in_links
 from server.actions.sign_in_links import SignInLinks
-from server.store.tables import FormDraft, KeptAnswer, SignInLink
+from server.store.tables import FormAnswer, FormDraft, SignInLink
 from tests.server.web.test_every_form import DIGITS
 from tests.server.web.test_every_form import dashboard as dashboard
 from tests.support.control_planes import OPERATOR
@@ -79,7 +79,7 @@ def test_the_store_has_neither_a_new_token_nor_a_draft_in_clear(dashboard):
     form = open_form(dashboard.browser, "/runs/new", "/runs/new")
     dashboard.end_session()
     form.filled(file=secrets[0]).send(dashboard.browser)
-    assert (count(dashboard, KeptAnswer), count(dashboard, FormDraft)) == (2, 1)
+    assert (count(dashboard, FormAnswer), count(dashboard, FormDraft)) == (2, 1)
     stored = stored_bytes(dashboard.control_plane)
     assert [secret for secret in secrets if secret.encode() in stored] == []
 

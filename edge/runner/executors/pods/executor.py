@@ -344,10 +344,10 @@ class PodExecutor:
         # A ping may fail where the key stages do not, because they do not import a run file's task.
         key = task.workload.app.digest, bool(task.step and task.step.is_ping)
         is_gpu_only = time.monotonic() < self._gpu_only_until.get(key, 0.0) and not task.is_check
-        jobs.limit_kept_update(task, self._config, may_train=True)
+        jobs.limit_stored_update(task, self._config, may_train=True)
         if is_gpu_only or not self._config.has_gpu:
             return self._with_retries(task, Kind.FULL)
-        if jobs.has_kept_update(task) and (outcome := self._mask_kept_update(task)):
+        if jobs.has_stored_update(task) and (outcome := self._mask_stored_update(task)):
             return outcome
         try:
             return self._with_retries(task, task.kind)
@@ -359,13 +359,13 @@ class PodExecutor:
             self._gpu_only_until[key] = time.monotonic() + timing.CPU_POD_RETRY_S
         return outcome
 
-    def _mask_kept_update(self, task: PodTask) -> TaskOutcome | None:
+    def _mask_stored_update(self, task: PodTask) -> TaskOutcome | None:
         """Answer without waiting for the GPU again; ``None`` if the task has to train after all."""
-        jobs.limit_kept_update(task, self._config, may_train=False)
+        jobs.limit_stored_update(task, self._config, may_train=False)
         try:
             return self._with_retries(dataclasses.replace(task, only_masks=True), Kind.CPU)
         except NeedsGpuError:
-            jobs.limit_kept_update(task, self._config, may_train=True)
+            jobs.limit_stored_update(task, self._config, may_train=True)
             return None
 
     def _with_retries(self, task: PodTask, kind: Kind) -> TaskOutcome:

@@ -29,8 +29,8 @@ from fl.worker.update_slot import OFFER, UPDATE, Offer
 MAX_REPORTED = 1e9
 """Upper bound of the numbers that a pod reports, in seconds or MiB."""
 MAX_TEXT_CHARS = 4000
-SCRATCH_PER_KEPT_BYTE = 8
-"""The scratch space holds a kept update twice, beside the model, the masked vector and installed packages."""
+SCRATCH_PER_STORED_BYTE = 8
+"""The scratch space holds a stored update twice, beside the model, the masked vector and installed packages."""
 _PARTS = ("starting", *typing.get_args(task_times.Part))
 
 
@@ -118,7 +118,7 @@ class Jobs:
         return self.work / "state-files.in"
 
 
-def limit_kept_update(task: PodTask, config: PodConfig, *, may_train: bool) -> None:
+def limit_stored_update(task: PodTask, config: PodConfig, *, may_train: bool) -> None:
     """Adapt the runner's offer to keep the task's update to a pod; see ``fl.worker.update_slot``."""
     if task.state is None or (offer := Offer.read(task.state.store)) is None:
         return
@@ -126,11 +126,11 @@ def limit_kept_update(task: PodTask, config: PodConfig, *, may_train: bool) -> N
         task.state.store.delete(OFFER)
         task.state.store.delete(UPDATE)
         return
-    max_bytes = min(offer.max_bytes, config.scratch_mib * 2**20 // SCRATCH_PER_KEPT_BYTE)
+    max_bytes = min(offer.max_bytes, config.scratch_mib * 2**20 // SCRATCH_PER_STORED_BYTE)
     Offer(max_bytes=max_bytes, may_train=may_train).write(task.state.store)
 
 
-def has_kept_update(task: PodTask) -> bool:
+def has_stored_update(task: PodTask) -> bool:
     """Return whether the task probably only has to mask the update of an earlier attempt."""
     return task.state is not None and (task.state.store.path / UPDATE).exists()
 

@@ -226,7 +226,9 @@ class Monitor:
             if pod.sized_for and outcome.failure:
                 raise RevertedError
         is_success = not (outcome.failure or outcome.raised)
-        step = dataclasses.replace(task.step, trains=task.step.trains and is_success and not jobs.has_kept_update(task))
+        step = dataclasses.replace(
+            task.step, trains=task.step.trains and is_success and not jobs.has_stored_update(task)
+        )
         memory_mib = jobs.number(report.get("memory_mib"))
         cpu_s = jobs.number(report.get("cpu_s"))
         self._sizer.record(step, pod.requests, memory_mib=memory_mib, cpu_s=cpu_s, busy_s=now - job.taken_at)

@@ -99,7 +99,7 @@ class PodTask:
     """Whether it only checks the app's requirements, or with ``asks_data_version`` only the data's files."""
     asks_data_version: bool = False
     only_masks: bool = False
-    """Whether it may only mask a kept update, and fails if it would have to train."""
+    """Whether it may only mask a stored update, and fails if it would have to train."""
     gpu_left_s: float | None = None
     reuse_key: str = ""
     keep_loaded: bool = False
@@ -150,7 +150,7 @@ class Pod:
     """Whether a run has used it for more than pings."""
     awaits_run: bool = False
     """Whether it has only checked an app's requirements, for a run that is about to start."""
-    kept_for: set[str] = dataclasses.field(default_factory=set)
+    loaded_for: set[str] = dataclasses.field(default_factory=set)
     """The runs for which it keeps a process or its GPU, or awaits the stages of secure aggregation."""
     created_at: float = dataclasses.field(default_factory=time.monotonic)
     unscheduled_at: float = 0.0

@@ -51,7 +51,7 @@ class Pool:
             return None
         self._resize(task)
         full_pod = self._find(task, Kind.FULL)
-        is_for_run = full_pod and (task.run in full_pod.kept_for or full_pod is self.reserved)
+        is_for_run = full_pod and (task.run in full_pod.loaded_for or full_pod is self.reserved)
         if kind is Kind.FULL or (is_for_run and self.holds_gpu):
             return full_pod
         return self._find(task, kind, Kind.CPU)
@@ -94,7 +94,7 @@ class Pool:
 
     def _worth(self, pod: Pod) -> tuple[bool, bool, bool, float]:
         """Return the sort key by which idle pods give way."""
-        return pod.has_gpu, bool(pod.kept_for), bool(pod.runs), pod.free_at or 0.0
+        return pod.has_gpu, bool(pod.loaded_for), bool(pod.runs), pod.free_at or 0.0
 
     def make_room(self, pending: Pod | None, *, every_s: float, node: str = "") -> None:
         """Delete one idle pod, whose quota, room on a node or ReadWriteOnce volume a new pod may need.
@@ -125,19 +125,19 @@ class Pool:
             pod.runs.add(task.run)
         awaits_stages = pod.kind is not Kind.FULL and task.step is not None and task.step.is_secure
         if pod.has_gpu:
-            for run in pod.kept_for - {task.run}:
+            for run in pod.loaded_for - {task.run}:
                 pod.session.release(run)
-            pod.kept_for = {task.run}
+            pod.loaded_for = {task.run}
         elif keeps_process or awaits_stages:
-            pod.kept_for.add(task.run)
+            pod.loaded_for.add(task.run)
 
     def release(self, run: str | None) -> None:
         """End what is kept for a run, or for all runs. A pod without a GPU then has its usual idle time."""
         for pod in self.pods:
-            released = {kept for kept in pod.kept_for | pod.runs if run in (None, kept)}
-            pod.kept_for -= released
+            released = {kept for kept in pod.loaded_for | pod.runs if run in (None, kept)}
+            pod.loaded_for -= released
             pod.runs = set() if run is None else pod.runs - {run}
-            if pod.has_gpu and not pod.kept_for and pod is not self.reserved:
+            if pod.has_gpu and not pod.loaded_for and pod is not self.reserved:
                 self.delete(pod)
                 continue
             for name in released:
@@ -156,8 +156,8 @@ class Pool:
     def _idle_timeout_s(self, pod: Pod) -> float:
         if pod.kind is Kind.FULL and (pod.has_gpu or self._config.idle_s is not None):
             return self._config.idle_timeout_s
-        if pod.kept_for:
-            return self._config.idle_s or timing.KEPT_IDLE_S
+        if pod.loaded_for:
+            return self._config.idle_s or timing.LOADED_IDLE_S
         return DEFAULT_IDLE_S
 
     def delete(self, pod: Pod | None) -> None:
@@ -185,7 +185,7 @@ class Pool:
         if self.replacement and pod is not self._replaced:  # one pod is replaced at a time
             return
         pod.used_at = {run: at for run, at in pod.used_at.items() if now - at < self._config.idle_timeout_s}
-        is_shared = bool((pod.used_at.keys() | pod.kept_for) - {step.run})
+        is_shared = bool((pod.used_at.keys() | pod.loaded_for) - {step.run})
         wanted = self._config.requests if is_shared else self._sizer.requests(step.run)
         if not self._sizer.differs(pod.requests, wanted):
             pod.outdated_at = None

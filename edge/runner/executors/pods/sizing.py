@@ -121,7 +121,7 @@ class Sizer:
 
     def _update(self, usage: RunUsage) -> None:
         self._runs.pop(usage.run, None)
-        self._runs = dict([*self._runs.items(), (usage.run, usage)][-pod_usage.RUNS_KEPT :])
+        self._runs = dict([*self._runs.items(), (usage.run, usage)][-pod_usage.RUNS_RETAINED :])
         self._save()
 
     def _save(self) -> None:

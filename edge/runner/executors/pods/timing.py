@@ -16,7 +16,7 @@ RESIZE_WITHIN_S = 60.0
 """How long a replacement pod, or a pod with raised requests, may wait for room in the cluster."""
 WARM_LIFE_S = 30 * 86400.0
 """How long a warm pod accepts tasks. Kubernetes cannot extend a pod's deadline, so this must cover a long run."""
-KEPT_IDLE_S = 12 * 3600.0
+LOADED_IDLE_S = 12 * 3600.0
 """How long a CPU pod waits for a run that still needs it, in case the site misses the run's end."""
 GIVE_WAY_AFTER_S = 10.0
 """How long a new pod is pending before a further idle pod is deleted. A previous pod has terminated by then."""

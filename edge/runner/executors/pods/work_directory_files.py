@@ -84,7 +84,7 @@ class PodCopy:
         fetch: Callable[[str, Path], None],
         release: Callable[[str], None],
     ) -> None:
-        """Link an order's work directory beside its input file. ``release`` ends a run's kept process."""
+        """Link an order's work directory beside its input file. ``release`` ends a run's loaded process."""
         work_directory.link_beside(received).unlink(missing_ok=True)
         if entry is None:
             return

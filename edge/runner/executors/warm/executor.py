@@ -79,7 +79,7 @@ class Executor:
         folders: Parent of the per-run working directories; if not given, apps use the site's working directory.
         place: Where custom code gets its sandboxes. Without it, the executor is in a pod, which is one.
         private: In a pod, the directories that a script must not read.
-        idle_s: How long a kept process may hold a GPU without a request.
+        idle_s: How long a loaded process may hold a GPU without a request.
         say: Callback for log messages.
     """
 
@@ -124,12 +124,12 @@ class Executor:
 
     @property
     def holds_gpu(self) -> bool:
-        """Whether a kept process holds a GPU."""
+        """Whether a loaded process holds a GPU."""
         return any(process.holds_gpu for process in self._waiting.processes().values())
 
     def release(self, *, run: str | None = None) -> None:
         """End the process that is kept for a run, and delete its working copy; by default, those of all runs."""
-        self._end_kept(run)
+        self._end_loaded(run)
         self._copies.release(run)
 
     def delete_working_copy(self, run: str) -> None:
@@ -139,7 +139,7 @@ class Executor:
             if name.endswith(suffix_of(run)):
                 sandbox.remove()
 
-    def _end_kept(self, run: str | None) -> None:
+    def _end_loaded(self, run: str | None) -> None:
         for name in self._waiting.processes():
             if run in (None, name) and (process := self._waiting.take(name)):
                 self._retire(process)
@@ -153,7 +153,7 @@ class Executor:
         return self._base.fileno()
 
     def idle(self) -> None:
-        """Clean up after the kept processes that have been killed.
+        """Clean up after the loaded processes that have been killed.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
@@ -334,14 +334,14 @@ class Executor:
         for run, process in self._waiting.processes().items():
             if run == step.run:
                 if process.reuse_key != reuse_key:
-                    self._end_kept(run)
+                    self._end_loaded(run)
             elif process.holds_gpu and step.needs_data and not (step.is_ping or step.is_cpu_only):
                 self._say(f"run {run} is released: run {step.run} may need the GPU")
-                self._end_kept(run)
+                self._end_loaded(run)
         others = [run for run in self._waiting.processes() if run != step.run]
         if len(others) > self._zygotes.max_apps:
             self._say(f"run {others[0]} is released: more than warm_apps other runs have a process")
-            self._end_kept(others[0])
+            self._end_loaded(others[0])
 
     def _apps_in_use(self) -> set[str]:
         return {process.app.digest for process in self._waiting.processes().values()}
@@ -349,7 +349,7 @@ class Executor:
     def _end_processes(self, app: App, reason: str) -> None:
         for run, process in self._waiting.processes().items():
             if process.app.digest == app.digest:
-                self._end_kept(run)
+                self._end_loaded(run)
         self.settle()
         self._zygotes.forget(app, reason)
         if sandbox := self._sandboxes.pop(app.digest, None):
@@ -361,7 +361,7 @@ class Executor:
                 process.kill("its app's zygote was discarded")
             if process.killed_because or process.has_exited():
                 self._say(f"the kept process of run {run} has ended: {process.killed_because or 'it was killed'}")
-                self._end_kept(run)
+                self._end_loaded(run)
 
     def _apply_report(self, run: str, process: Process, report: dict[str, Any], used_mib: int) -> None:
         """Apply the report of a process that has replied."""
@@ -386,7 +386,7 @@ class Executor:
         watch: Watch,
         tick: Callable[[int], None],
     ) -> tuple[Process, dict[str, Any]]:
-        """Have the kept process or a new one answer, and return it with its report."""
+        """Have the loaded process or a new one answer, and return it with its report."""
         try:
             process = kept or start()
         except (ZygoteGoneError, OSError) as err:

@@ -1,4 +1,4 @@
-"""Repeats a script's seeds in a kept process, which imports the script only once.
+"""Repeats a script's seeds in a loaded process, which imports the script only once.
 
 In a new process, a constant seed at import gives each request the same numbers, and a seed from the clock does not.
 Unlike a zygote (``seeds``), a task cannot import its script twice to tell them apart, because the import may read data

@@ -61,7 +61,7 @@ def prefer_for_oom_killer() -> None:
             _OOM_SCORE_FILE.write_text(str(_TASK_OOM_SCORE))
 
 
-class _KeptProcesses(Protocol):
+class _LoadedProcesses(Protocol):
     def used_mib(self) -> int: ...
 
     def kill_for_memory(self) -> bool: ...
@@ -70,16 +70,16 @@ class _KeptProcesses(Protocol):
 class Watch:
     """Monitors a task's processes from the runner.
 
-    If memory is short, the kept processes of other runs are killed first, then the loader workers, then the task.
+    If memory is short, the loaded processes of other runs are killed first, then the loader workers, then the task.
 
     Args:
         limits: The task's resource limits.
         gpu_left_s: The remaining GPU time for today; ``None`` without a budget.
-        others: The kept processes of other runs, which share ``memory_mib`` with the task.
+        others: The loaded processes of other runs, which share ``memory_mib`` with the task.
     """
 
     def __init__(
-        self, limits: Limits, gpu_left_s: float | None = None, *, others: _KeptProcesses | None = None
+        self, limits: Limits, gpu_left_s: float | None = None, *, others: _LoadedProcesses | None = None
     ) -> None:
         self._limits = limits
         self._gpu_left_s = gpu_left_s

@@ -46,7 +46,7 @@ class WorkingCopies:
     def for_run(self, app: App, run: str, *, in_use: Collection[str] = (), is_custom: bool = False) -> App:
         """Return the app as a run uses it. A copy's ``digest`` has a suffix, so that it gets its own zygote.
 
-        The copies whose digests are ``in_use`` by a kept process do not make room for it. An app without a
+        The copies whose digests are ``in_use`` by a loaded process do not make room for it. An app without a
         project gets one only with ``is_custom``.
 
         Raises:

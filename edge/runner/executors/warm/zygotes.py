@@ -84,7 +84,7 @@ class Zygotes:
     Args:
         base: Channel to the base process.
         preload: Modules that the base process imports first.
-        most: Maximum number of app zygotes, unless more have a kept process.
+        most: Maximum number of app zygotes, unless more have a loaded process.
         say: Callback for log messages.
     """
 
@@ -132,7 +132,7 @@ class Zygotes:
             app: The app.
             tick: Called periodically while waiting, with the awaited process id or 0. An exception from it aborts the
                 wait and kills that process.
-            in_use: The digests of the apps that have a kept process, which would end with its zygote.
+            in_use: The digests of the apps that have a loaded process, which would end with its zygote.
             sandbox: The entry of the sandbox in which a new zygote imports the app.
 
         Raises:

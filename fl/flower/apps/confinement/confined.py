@@ -28,7 +28,7 @@ from fl.flower.apps import app_copy
 from fl.flower.apps.confinement import confined_child, confined_wire
 from fl.flower.apps.confinement.confined_calls import SCRATCH_DIRECTORY, GridService
 from fl.flower.apps.grid import AppGrid
-from fl.journal.app_run import BUNDLE, FILES, KEPT_FILES
+from fl.journal.app_run import BUNDLE, FILES, RETAINED_FILES
 from fl.system.confinement import centre_confinement, quotas
 from fl.system.confinement.confined_memory import ContainerGuard
 from fl.system.files.file_errors import reading, writing
@@ -81,7 +81,7 @@ def run_confined(
     with reading(directory / BUNDLE, JournalError, hint="submit the app again"):
         bundle = (directory / BUNDLE).read_bytes()
     limits = limits or Limits()
-    if (kept := directory / KEPT_FILES).exists():  # an app could otherwise gain another quota with each crash
+    if (kept := directory / RETAINED_FILES).exists():  # an app could otherwise gain another quota with each crash
         with writing(kept):
             quotas.trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
     readable, service = load_grants(directory), GridService(grid, directory)

@@ -26,7 +26,7 @@ MAX_METRICS_BYTES = 1024**2
 MAX_REASON_CHARS = 1000
 
 _KINDS = typing.get_args(typing.get_type_hints(Observation)["kind"])
-_KEPT_ERRORS = 64
+_RETAINED_ERRORS = 64
 SCRATCH_DIRECTORY = Path(REPLAY, "scratch")
 
 
@@ -47,7 +47,7 @@ class GridService:
         self.state_at_failure: RecordDict | None = None
         self._grid, self._numbers = grid, itertools.count()
         self._waits: dict[int, Iterator[Message]] = {}
-        self._errors: collections.deque[tuple[int, Exception]] = collections.deque(maxlen=_KEPT_ERRORS)
+        self._errors: collections.deque[tuple[int, Exception]] = collections.deque(maxlen=_RETAINED_ERRORS)
         secure = SecureRounds(grid, journal_directory)
         scratch, files = journal_directory / SCRATCH_DIRECTORY, journal_directory / FILES
         self._handlers: dict[str, Callable[[Call], object]] = {

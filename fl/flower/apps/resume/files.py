@@ -16,7 +16,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from fl.journal.app_run import EARLIER_FILES, FILES, KEPT_FILES, REPLAY
+from fl.journal.app_run import EARLIER_FILES, FILES, REPLAY, RETAINED_FILES
 from fl.system.confinement import quotas
 from fl.system.files import sync_directory, write_atomic
 from fl.system.files.file_errors import writing
@@ -80,19 +80,19 @@ def discard_earlier(run: Path, *, is_complete: bool = False) -> None:
 
     Until the app is complete, a file counts as written again only if the new one starts with its whole content.
     """
-    with writing(run / KEPT_FILES):
+    with writing(run / RETAINED_FILES):
         if (run / EARLIER_FILES).exists():
             _keep(run / EARLIER_FILES)
     _prune(run, is_complete=is_complete)
 
 
 def _keep(directory: Path) -> None:
-    (kept := directory.with_name(KEPT_FILES)).mkdir(exist_ok=True)
+    (kept := directory.with_name(RETAINED_FILES)).mkdir(exist_ok=True)
     directory.rename(next(path for number in itertools.count(1) if not (path := kept / str(number)).exists()))
 
 
 def _prune(run: Path, *, is_complete: bool) -> None:
-    for kept in list((run / KEPT_FILES).glob("*")):
+    for kept in list((run / RETAINED_FILES).glob("*")):
         with contextlib.suppress(OSError, RecursionError), _opened(kept) as old, _opened(run / FILES) as new:
             _remove_rewritten(old, new, is_complete=is_complete)
             kept.rmdir()

@@ -36,7 +36,7 @@ class Runner:
         site.home.policy.parent.mkdir(exist_ok=True)
         site.home.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
         Inbox(site.home).store_run(RUN_ID, b"")
-        self.kept = loaded_runs.KeptRuns(site.home, site.executor, self, print, uses_pods=True)
+        self.kept = loaded_runs.LoadedRuns(site.home, site.executor, self, print, uses_pods=True)
 
     def train(self, beat=list):
         app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")

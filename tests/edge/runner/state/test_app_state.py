@@ -13,7 +13,7 @@ from flwr.app import ConfigRecord, RecordDict
 
 from edge.home import Home
 from edge.owner.approvals import decisions, store
-from edge.runner.state.app_state_store import KEPT_S, MAX_REPLIES
+from edge.runner.state.app_state_store import MAX_REPLIES, RETAINED_S
 from edge.spool import studies
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
@@ -188,7 +188,7 @@ def test_expired_or_damaged_state_fails_the_request(make_site):
     expired = Run(site)
     expired.ask()
     (head,) = (site.home / "app-state").glob("*/head.json")
-    os.utime(head, (0, time.time() - KEPT_S - 1))
+    os.utime(head, (0, time.time() - RETAINED_S - 1))
     restart(site)
     assert "has deleted the run's context.state" in expired.ask()
     assert [path.name for path in head.parent.iterdir()] == ["head.json"]

@@ -62,7 +62,7 @@ def test_every_mode_of_image_is_read(tmp_path, mode):
 
 
 def test_images_are_decoded_again_when_the_cache_is_full(zoo, monkeypatch):
-    monkeypatch.setattr(images_module, "KEPT_BYTES", 3 * 8 * 8 * 2)
+    monkeypatch.setattr(images_module, "CACHED_BYTES", 3 * 8 * 8 * 2)
     task = create("images", {"path": str(zoo), "size": 8})
     data = task.train_data(Site("a"))
     assert all((data[index][0] == data[index][0]).all() for index in range(len(data)))

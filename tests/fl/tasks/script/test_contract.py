@@ -1,4 +1,4 @@
-"""With one site, a run takes the same steps as the script alone: in a kept process, and in a new one.
+"""With one site, a run takes the same steps as the script alone: in a loaded process, and in a new one.
 
 Each program in ``programs/`` has a grid of its library's options. A seed draws cases that cover every value of every
 option, and the round before which the process is replaced. ``FEDFLEET_CONTRACT_SEEDS=1:5`` draws others.

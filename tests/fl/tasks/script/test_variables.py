@@ -146,7 +146,7 @@ START = {"w": np.array([0.25, 0.5], np.float32)}
 
 
 def with_restart(site):
-    """Round 2 is repeated in a kept process, and round 3 has a new one."""
+    """Round 2 is repeated in a loaded process, and round 3 has a new one."""
     model = START
     for number in range(1, 5):
         if number == 2:

@@ -2,7 +2,7 @@
 
 An adapter calls ``at_epoch`` before anything of an epoch happens, ``at_step`` before a step fetches its batches, and
 ``at_end`` after the library's last hook. A pause sends the round's result, and answers evaluations until the next
-training. So a kept process does just what the script does alone.
+training. So a loaded process does just what the script does alone.
 
 A new process enters the library at the epoch in which the last one paused. It lets the library build its objects and
 run its first hooks, and restores the state in ``at_epoch``. No process goes back: the site starts a new one instead.

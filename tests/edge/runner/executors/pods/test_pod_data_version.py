@@ -1,4 +1,4 @@
-"""With task pods, only a pod can tell whether a kept reply still matches the data."""
+"""With task pods, only a pod can tell whether a stored reply still matches the data."""
 
 import contextlib
 

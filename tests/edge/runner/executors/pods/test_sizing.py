@@ -173,7 +173,7 @@ class ScriptedCluster:
     def allocatable(self, selector):
         return None
 
-    def _version(self):
+    def version(self):
         return 1, 34
 
     def warnings(self, name):
