@@ -40,7 +40,7 @@
     status.json          written by the link, read by fl site status
     crashes.json         the latest crash of each process, for the link to report
     usage.json           today's traffic and GPU time
-    data-mounts.json     in a container: the mounts that have had data, and their problem (edge.owner.datasets.mount_record)
+    data-mounts.json     in a container: the mounts that have had data, and their problem (owner.datasets.mount_record)
     devices.json         in a cluster: requested and available GPUs
     tasks-not-isolated   present while task pods find their NetworkPolicy unenforced (edge.status.isolation)
     refused-images.json  the task images that have failed the handshake (edge.status.refused_images)

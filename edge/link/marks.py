@@ -1,4 +1,4 @@
-"""Keeps comparing the site with the marks that the centre keeps (``edge.owner.egress.ledger_guard``), while the link runs."""
+"""While the link runs, compares the site with its marks at the centre; see ``edge.owner.egress.ledger_guard``."""
 
 from __future__ import annotations
 

@@ -16,6 +16,8 @@ KEY = "(omission)"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Omission:
+    """The subgroups that every site leaves out."""
+
     columns: tuple[str, ...] = ()
     """No model is fitted in subgroups that one of these columns defines."""
 

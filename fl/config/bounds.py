@@ -41,6 +41,8 @@ class Range:
 
 
 class ShareOrCountRange(Range):
+    """A fraction of the sites, or a number of them."""
+
     def __str__(self) -> str:
         return "a fraction above 0 and at most 1.0, or a count of at least 1"
 

@@ -54,7 +54,7 @@ _RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "is_counted", "wi
 
 
 class EncryptedUpdate(Closing):
-    """The stored update for one request of the stage ``mask``. A new one is written while it is masked, until ``close``.
+    """The stored update for a request of the stage ``mask``. A new one is written while it is masked, until ``close``.
 
     Args:
         store: Has the files of ``fl.worker.update_slot``.

@@ -99,7 +99,7 @@ class FederationConfig:
     """Additional entries of ``context.node_config`` at every site."""
 
     shares_imports: bool = False
-    """Whether processes are started by the fork server (``fl.system.processes.fork_server``), whose name ``ps`` then shows."""
+    """Whether processes are started by ``fl.system.processes.fork_server``, whose name ``ps`` then shows."""
 
     serverapps_share_imports: bool = True
     """Whether ``shares_imports`` includes ServerApps, which then compute with one thread. Otherwise they start as at

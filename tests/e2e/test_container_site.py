@@ -183,7 +183,8 @@ def test_each_kind_of_custom_code_is_confined_in_a_container(engine, tmp_path):
     options = "--rm --cap-drop ALL --security-opt no-new-privileges --read-only --tmpfs /tmp:exec --network none"
     (tmp_path / "root").mkdir()
     options += f" -v {tmp_path}/root:/root"  # which may contain the interpreter, and is private in the image
-    tests = "tests/edge/runner/executors/warm/test_confinement.py -k 'forbidden or copies or connection or grants or temporary_files'"
+    tests = "tests/edge/runner/executors/warm/test_confinement.py"
+    tests += " -k 'forbidden or copies or connection or grants or temporary_files'"
     command = f"--entrypoint {sys.executable} {NEW} -m pytest -q -p no:cacheprovider {tests}"
     done = engine.type(f"{engine.program} run {options} {mounts} -w {ROOT} {command}", cwd=tmp_path)
     assert re.search(r"\b15 passed", done.stdout), done.stdout[-5000:] + done.stderr[-2000:]

@@ -37,9 +37,9 @@ def describe(site: SiteFile, policy: Policy) -> str:
         loopback = "This account cannot create a network namespace, so training in several processes needs the network."
     grant = "whenever it asks" if policy.apps.network else "only if the owner approves that"
     return (
-        f"Custom code is confined by Landlock (ABI {centre_confinement.landlock_abi()}) and seccomp. It reads its dataset, "
-        "its project, the installed software and base models, and writes its own directories. It gets the network "
-        f"{grant}. {loopback}"
+        f"Custom code is confined by Landlock (ABI {centre_confinement.landlock_abi()}) and seccomp. "
+        "It reads its dataset, its project, the installed software and base models, and writes its own directories. "
+        f"It gets the network {grant}. {loopback}"
     )
 
 

@@ -51,7 +51,7 @@ class Summary:
     witnessed_charges: int = 0
     """The number of charges that the centre knew of when it revealed that rollback."""
     restore: str = ""
-    """The restore or loss of the state directory that the owner has not confirmed; see ``edge.owner.egress.lost_state``."""
+    """The restore or loss of the state directory that the owner has not confirmed; see ``lost_state``."""
     is_budget_unstated: bool = False
     """Whether ``rollback`` follows from such a loss, so that it holds only private work once that is confirmed."""
     awaits_centre: bool = False

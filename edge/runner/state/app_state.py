@@ -108,8 +108,8 @@ class AppState:
                 state = (self._directory / (STATE + digest)).read_bytes()
             except FileNotFoundError:
                 raise RefusedError(
-                    f"the site has deleted the run's context.state, which it keeps for at most {RETAINED_S // 86400} days "
-                    "after the last request",
+                    "the site has deleted the run's context.state, which it keeps for at most "
+                    f"{RETAINED_S // 86400} days after the last request",
                     hint=NEW_RUN,
                 ) from None
             except OSError as err:

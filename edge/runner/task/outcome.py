@@ -27,7 +27,7 @@ class TaskOutcome:
     is_out_of_memory: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the task was ended because its container was nearly full."""
     times: Mapping[str, float] = dataclasses.field(default_factory=dict, kw_only=True, hash=False)
-    """The seconds of ``starting`` and of each part in ``fl.system.current_task.task_times``, as the task reports them."""
+    """The seconds of ``starting`` and of each part in ``task_times``, as the task reports them."""
     not_kept: str = dataclasses.field(default="", kw_only=True)
     """Why the process of a task with a ``reuse_key`` does not stay; empty if it does. For the site's owner only."""
     needs_idle_s: bool = dataclasses.field(default=False, kw_only=True)

@@ -73,7 +73,7 @@ def replace_truncate() -> None:
 
 
 def delegate_symlinks(create: Callable[[str], str | None]) -> None:
-    """Make ``os.symlink`` use a function that runs ``fl.system.confinement.centre_confinement.create_link`` in the parent."""
+    """Make ``os.symlink`` use a function that runs ``centre_confinement.create_link`` in the parent."""
 
     @functools.wraps(os.symlink)
     def symlink(src: Any, dst: Any, target_is_directory: bool = False, *, dir_fd: int | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Confines a site's custom code, with the layers of ``fl.system.confinement.centre_confinement`` and the rights that real programs need.
+"""Confines a site's custom code, with the layers of ``centre_confinement`` and the rights that real programs need.
 
 ::
 

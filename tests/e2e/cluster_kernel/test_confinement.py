@@ -19,7 +19,9 @@ ORDINARY_TESTS = {
     "tests/fl/system/confinement/test_confinement.py": (
         "test_a_confined_process_reaches_only_its_granted_paths_and_its_scratch_directory"
     ),
-    "tests/fl/system/confinement/test_older_landlock.py": "test_a_process_still_truncates_its_own_files_and_signals_itself",
+    "tests/fl/system/confinement/test_older_landlock.py": (
+        "test_a_process_still_truncates_its_own_files_and_signals_itself"
+    ),
     "tests/fl/flower/apps/test_confined_programs.py": (
         "test_ordinary_programs_work_and_a_download_fails_with_the_way_to_grant_data[native]"
     ),
@@ -45,9 +47,10 @@ def test_this_python_finds_its_shared_libraries_in_the_virtual_machine(tmp_path)
 
 
 def test_no_call_reaches_a_right_that_the_oldest_accepted_abi_lacks(tmp_path):
+    print_abi = "from fl.system.confinement.centre_confinement import landlock_abi; print(landlock_abi())"
     run_in_vm(
         tmp_path,
-        f'{PYTHON} -c "from fl.system.confinement import centre_confinement as confinement; print(confinement.landlock_abi())" >"$WORK/abi"',
+        f'{PYTHON} -c "{print_abi}" >"$WORK/abi"',
         f'setsid --wait {PYTHON} -m tests.support.landlock_rights vm >"$WORK/outcomes.json"',
     )
     abi = int((tmp_path / "abi").read_text())

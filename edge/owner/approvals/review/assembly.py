@@ -49,7 +49,7 @@ def build(
     requirements: DataclassInstance | None = None,
     hides_values: bool = False,
 ) -> Review:
-    """Review a study on today's data and policy. ``requirements`` is from ``edge.runner.wheelhouse.requirements_review``.
+    """Review a study on today's data and policy. ``requirements`` is from the runner's ``requirements_review``.
 
     With ``hides_values``, the reason why a count failed quotes nothing from the data.
 
