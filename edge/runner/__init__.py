@@ -1,12 +1,12 @@
-"""The runner: executes the ClientApp for each message that the site receives.
+"""The runner: executes the ClientApp for each message that the site receives, one at a time.
 
-Flower starts a new Python process for each message, which imports torch again. The runner replaces Flower's executor.
-It takes a task (here, the execution of one message) from the inbox, to which the link writes messages
-(``inbox_source``). It writes the task's input to a file (``fl.link.task_file``), runs the app in another process, and
-writes the reply from the output file to the outbox. A ``TaskExecutor`` provides that process:
+It replaces Flower's executor, which starts a new Python process, and imports torch again, for each message. A *task* is
+here the execution of one message. Read the modules in this order; none imports one before it:
 
-* ``warm``: a fork of a local process that has already imported the app;
-* ``pods``: a Kubernetes pod, with the requested GPUs.
-
-The current task is recorded in a file (``record``), so that a restarted runner can send an error reply for it.
+* ``runner``: the loop. It claims a task from the inbox, and ensures that the task gets exactly one reply.
+* ``answering``: the steps of one task, with its ``task_permit``, ``task_storage`` and ``egress_record``.
+* ``holds``: the checks that compare a request with earlier answers.
+* ``state``: what the site stores between tasks.
+* ``executors``: the process in which the app runs, a fork (``warm``) or a Kubernetes pod (``pods``).
+* ``task``: the files and types that all of these exchange.
 """

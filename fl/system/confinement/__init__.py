@@ -1,1 +1,5 @@
-"""Confines code that is not trusted, with the kernel's help: uploads at the centre, and custom code at a site."""
+"""Confines code that is not trusted, with Landlock, seccomp and limits on its resources.
+
+``centre_confinement`` runs uploaded code at the centre, and ``task_confinement`` a site's custom code, with wider
+rights. The other modules are their parts.
+"""

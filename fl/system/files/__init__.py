@@ -1,4 +1,8 @@
-"""File helpers: atomic writes, secret files, and locks between processes."""
+"""Files on disk. This module has atomic writes, secret files, and locks between processes.
+
+Its siblings add digests and hash chains, archives, text encodings, free space, and errors that name the file.
+The format of a particular file belongs with the code that owns the file.
+"""
 
 from __future__ import annotations
 
