@@ -175,7 +175,16 @@ def _is_sum(task: Task, loss: Callable[[Any], Any], batch: Any, count: int) -> b
     def is_close(value: float, expected: float) -> bool:
         return math.isclose(value, expected, rel_tol=0.05)  # a sum may include a small penalty on the weights
 
+    def is_plainly_a_mean() -> bool:
+        """Decide the usual case with two examples, because a large model takes long for a batch."""
+        with contextlib.suppress(Exception):
+            once = loss_of(first[:2])
+            return once > 0 and math.isclose(loss_of(first[:2], first[:2]), once, rel_tol=1e-4)
+        return False
+
     with contextlib.suppress(Exception), _restoring_state(task):  # a loss that needs its whole batch may raise anything
+        if is_plainly_a_mean():
+            return False
         for _ in range(2):  # a random loss can look like a sum once
             half = loss_of(first)
             if not (0 < half < math.inf and is_close(loss_of(first, first), 2 * half)):
