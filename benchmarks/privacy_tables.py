@@ -33,7 +33,7 @@ from fl.runfile import RunConfig
 from fl.tasks import Task
 from fl.tasks.trainer.parameters import load_model
 from simulations import simulate
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from tests.support import peers
 
 EPSILON, DELTA, SITES, MAX_GAP = 4.0, 1e-5, 5, 0.03

@@ -41,6 +41,7 @@ from fl.projects.script import Command
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
 from fl.runfile.marked_defaults import Default
+from fl.runfile.sweep import Sweep
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from fl.tasks.builtin.tabular_data import TableOptions
@@ -51,7 +52,6 @@ from server.settings.pipeline import PipelineConfig, ReleaseConfig
 from server.settings.projects import ProjectConfig
 from server.settings.server import ServerConfig
 from simulations.scenario import Scenario, shipped
-from simulations.sweep_axes import Sweep
 from simulations.world.devices import AVAILABILITY, DEVICES, LINKS
 
 REFERENCE = Path(__file__).parent / "reference"

@@ -2,7 +2,8 @@
 
 from fl.system import user_packages
 from fl.system.gpu import nvml_check
-from simulations.run import Progress, simulate
+from simulations.progress_line import Progress
+from simulations.run import simulate
 from simulations.scenario import Scenario
 
 __all__ = ["Progress", "Scenario", "simulate"]

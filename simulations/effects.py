@@ -11,12 +11,12 @@ from fl.config.task_specs import spec_of
 from fl.projects import plugins
 from fl.runfile import RunConfig, ineffective_keys, privacy_defaults
 from fl.runfile.ineffective_keys import Context, Rule
+from fl.runfile.population import read_fleet
 from fl.runfile.written import written_of
 from fl.tasks.base import Task
 from fl.tasks.registry import naming
 from fl.tasks.user_code import outline
 from simulations.scenario import Scenario, Variant
-from simulations.world.population import read_fleet
 from simulations.world.simulated import SimulatedWorld
 
 MAX_CHECKED_SITES = 10_000

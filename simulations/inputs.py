@@ -25,6 +25,7 @@ from fl.journal.event_log import EVENTS
 from fl.projects import manifest, plugins
 from fl.projects.script import Command
 from fl.queries.evaluation import SelfEvaluating
+from fl.runfile.population import site_paths
 from fl.system.files import write_atomic
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
@@ -36,7 +37,6 @@ from simulations.engine import isolation
 from simulations.engine.imports import imports_of, local_modules, module_file
 from simulations.scenario import Scenario
 from simulations.site_data import digest
-from simulations.world.population import site_paths
 
 FILE = "inputs.json"
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from fl import console
 from fl.report.summary import NewWarnings, group_by_message
 from fl.system.text import counted
+from simulations.progress_line import Progress
 from simulations.progress_line import facts as _facts
-from simulations.run import Progress
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bars

@@ -29,6 +29,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig, defaults
 from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.population import PopulationConfig
 from fl.runfile.raw_tables import plain
 from fl.runfile.written import written_of
 from fl.system.gpu import nvml_check
@@ -44,7 +45,7 @@ from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.kinds import engine_for
 from fl.workflows.training import Engine
-from simulations import arguments, effects, interruption, more_rounds, progress_line, script_rules, site_count
+from simulations import arguments, checks, effects, interruption, more_rounds, progress_line
 from simulations.deployment_note import deployment_note
 from simulations.engine import isolation
 from simulations.engine.choose import choose, recorded, write
@@ -57,16 +58,14 @@ from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
 from simulations.engine.task_errors import as_failed_round
 from simulations.engine.work import Executor, Model, SimulatedJob
-from simulations.engine.worker_spec import WorkerSpec
-from simulations.engine.worker_spec import create_task as create_task
+from simulations.engine.worker_spec import WorkerSpec, create_task
 from simulations.inputs import Inputs
 from simulations.outcome import SimulatedRun
-from simulations.progress_line import Progress as Progress
+from simulations.progress_line import Progress
 from simulations.scenario import Scenario, is_simulation, with_stored_keys
 from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
-from simulations.world.population import PopulationConfig
 from simulations.world.port import SimulatedSites
 from simulations.world.simulated import SimulatedWorld, build
 
@@ -179,7 +178,7 @@ def simulate(
             code="conflict",
         )
     if is_script(config.task["name"]):
-        script_rules.check_scenario(scenario, is_on_ray=bool(ray))
+        checks.check_script(scenario, is_on_ray=bool(ray))
 
     own_task = create_task(config, search_path)
     with isolation.of_run(config, search_path, own_task):
@@ -216,7 +215,7 @@ def _run(
 
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         _check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
-    site_count.check(config, aggregator, site_names)
+    checks.check_site_count(config, aggregator, site_names)
     if not (directory / EVENTS).exists():  # an interrupted run continues
         effects.check_strategy(config, own_task)
 

@@ -26,7 +26,10 @@ from fl.projects.script import is_script
 from fl.runfile import RunConfig, defaults, options, raw_tables
 from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
 from fl.runfile.marked_defaults import is_written, without_unwritten_deadline
+from fl.runfile.population import Population, PopulationConfig
 from fl.runfile.privacy_defaults import renamed_limits
+from fl.runfile.raw_tables import put
+from fl.runfile.sweep import SEED_KEY, Sweep
 from fl.runfile.written import Written, dotted_keys, is_stored, keys_in, written_of
 from fl.system import user_packages
 from fl.system.current_task import command_line
@@ -34,14 +37,11 @@ from fl.system.text import counted
 from fl.tasks.base import Task
 from fl.tasks.user_code.outline import Outline
 from fl.tasks.weights import adapters, weight_files
-from simulations import sweep_axes
 from simulations.engine.choose import recorded
 from simulations.engine.config import EngineConfig
-from simulations.sweep_axes import Sweep
 from simulations.world.attacks import HostileConfig
 from simulations.world.devices import DeviceConfig, LinkConfig
 from simulations.world.faults import FaultConfig
-from simulations.world.population import Population, PopulationConfig
 
 RUN_TABLES = tuple(field.name for field in dataclasses.fields(RunConfig) if field.name != "simulation")
 _RUN_KEYS = ("version", *RUN_TABLES)
@@ -354,7 +354,7 @@ class Scenario:
         for key, value in settings.items():
             if key == "personalisation" and value in ({}, "none"):
                 value = {"method": "none"}
-            sweep_axes.put(tables, key, copy.deepcopy(value))
+            put(tables, key, copy.deepcopy(value))
             if key == "secagg.clip":
                 tables["secagg"].pop("clip_grows", None)
             written = {name: old for name, old in written.items() if not name.startswith(f"{key}.")}
@@ -407,7 +407,7 @@ class Scenario:
             seed = self.config.run.seed if point.seed is None else point.seed
             name = f"{self.config.run.name}-{point.label}" if point.label else self.config.run.name
             with located("sweep"):
-                changed = base.changed({**point.settings, sweep_axes.SEED_KEY: seed, "run.name": name})
+                changed = base.changed({**point.settings, SEED_KEY: seed, "run.name": name})
             if not changed._is_seed_of(base):
                 changed = dataclasses.replace(changed, scenario=dataclasses.replace(changed.scenario, expect={}))
             found.append(Variant(point.name or name, point.label, point.settings, seed, changed))

@@ -16,13 +16,13 @@ from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
 from fl.projects import plugins
 from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.population import PopulationConfig, read_fleet, site_paths
 from fl.runfile.raw_tables import settings as settings
 from fl.system.files import timestamped_path
 from fl.tasks.user_code.outline import Outline, of_task
 from simulations import scenario as scenarios
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
-from simulations.world.population import PopulationConfig, read_fleet, site_paths
 
 RUNS = Path("runs")
 """Default parent directory of journals, relative to the working directory."""

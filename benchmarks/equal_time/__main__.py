@@ -16,7 +16,7 @@ from typing import Any
 from benchmarks.support.report import Row, main
 from fl.config.toml import read_toml
 from simulations import Scenario, simulate
-from simulations.run import Progress
+from simulations.progress_line import Progress
 from tests.support import peers
 
 SCENARIO = Path(__file__).parents[2] / "simulations/scenarios/slow-hospitals.toml"

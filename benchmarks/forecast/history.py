@@ -14,7 +14,7 @@ from fl.runfile import RunConfig
 from server.scheduler.ingest import Ingest
 from server.store import Store
 from server.store.tables import Run, Site, Use
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
 from simulations.world.simulated import build
 

@@ -86,7 +86,9 @@ def running(path: Path, sites: int) -> Iterator[Running]:
     init_home(home, config, roster_authority=None)
     centre = Registrar(home)
     enrolled = [join(centre, f"site-{number + 1}") for number in range(sites)]
-    with Group() as group, supervisor.start(group, home, say=lambda line: print(line, file=sys.stderr)) as control:
+    with Group() as group, contextlib.ExitStack() as stack:
+        supervisor.start(group, home, say=lambda line: print(line, file=sys.stderr))
+        control = stack.enter_context(home.connect())
         for line in centre.apply():
             if os.environ.get("VERBOSE"):
                 print(line, file=sys.stderr)

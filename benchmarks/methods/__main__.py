@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.support.report import Row, main
 from fl.errors import RunError
 from simulations import Scenario, simulate
-from simulations.run import Progress
+from simulations.progress_line import Progress
 
 TUNING_SEEDS, TEST_SEEDS = (101, 102), (1, 2, 3, 4, 5)
 TARGET_ACCURACY, MAX_ROUNDS, SHIFT_ROUNDS = 0.93, 150, 30

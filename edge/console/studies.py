@@ -6,24 +6,27 @@ Rejecting and revoking read no data, so that they work at once, and also if the 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import shlex
 import time
 import urllib.parse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from fastapi import APIRouter, HTTPException, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import HTMLResponse, RedirectResponse
 
-from edge.console import assumptions, file_names, page, reviews, study_states, worker
+from edge.console import assumptions, file_names, page, reviews, worker
 from edge.home import Home
 from edge.owner.approvals import binding, decisions, history, removed_datasets, states, store
+from edge.owner.approvals.records import Assessment
 from edge.owner.approvals.summary import StudySummary
 from edge.owner.egress import withheld
 from edge.shell import owner_command
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, InputError
+from fl.policy.loader import Policy
 from fl.web.forms import StaleFormError
 
 router = APIRouter()
@@ -37,7 +40,7 @@ FIELD_NAMES = {"--until": "the last valid day", "--reason": "the reason"}
 async def list_studies(request: Request) -> Response:
     """Show the waiting studies, those that may run, and the past ones."""
     entries = await run_in_threadpool(store.entries, page.home_of(request))
-    studies = await study_states.describe(request, entries)
+    studies = await _describe_states(request, entries)
     others = [study for study in studies if not study.is_awaited]
     return page.render(
         request,
@@ -148,7 +151,7 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
             review = await worker.call(request, reviews.render, home, entry.scope.digest)
         except FLError as err:
             review_error = err
-    study = review.summary if review else (await study_states.describe(request, [entry]))[0]
+    study = review.summary if review else (await _describe_states(request, [entry]))[0]
     steps = [] if review else await run_in_threadpool(history.of_study, home, entry.id)
     settled = request.query_params.get("settled", "")
     today = datetime.datetime.now(find_zone(policy.hours.time_zone)).date()
@@ -197,7 +200,7 @@ async def _related(request: Request, entry: store.Entry) -> list[StudySummary]:
     if not entry.is_blocked:
         return []
     entries = await run_in_threadpool(store.entries, page.home_of(request))
-    return await study_states.describe(request, states.related(entry, entries))
+    return await _describe_states(request, states.related(entry, entries))
 
 
 def _notices(home: Home, study_id: str) -> list[str]:
@@ -234,3 +237,39 @@ def _in_form_terms(error: FLError) -> FLError:
     for option, field in FIELD_NAMES.items():
         text = text.replace(option, field)
     return FLError(text, hint=error.hint)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _CachedAssessment:
+    """An assessment, which is valid while its inputs stay the same."""
+
+    inputs: object
+    assessment: Assessment | None
+
+
+async def _describe_states(request: Request, entries: Sequence[store.Entry]) -> list[StudySummary]:
+    """Return the studies' states today. If the worker fails, they are those of their last requests.
+
+    A worker makes the assessments, because they read data.
+    """
+    home = page.home_of(request)
+    policy = page.policy_of(request)
+    cached: dict[str, _CachedAssessment] = request.app.state.assessments
+    files = states.inputs_digest(home)
+    due = states.to_assess(home, entries)
+    inputs = {entry.scope.digest: (files, dataclasses.replace(entry, last_s=0.0)) for entry in due}
+
+    def is_valid(digest: str) -> bool:
+        return digest in cached and cached[digest].inputs == inputs[digest]
+
+    if outdated := [entry for entry in due if not is_valid(entry.scope.digest)]:
+        with contextlib.suppress(FLError):  # the owner must still be able to find a study and revoke it
+            assessed = await worker.call(request, _assess, home, outdated)
+            for digest in (entry.scope.digest for entry in outdated):
+                cached[digest] = _CachedAssessment(inputs[digest], assessed.get(digest))
+    assessments = {digest: cached[digest].assessment for digest in inputs if is_valid(digest)}
+    return await run_in_threadpool(states.summaries, home, policy, entries, assessments)
+
+
+def _assess(home: Home, entries: Sequence[store.Entry]) -> dict[str, Assessment]:
+    return states.assess(home, Policy.from_file(home.policy), entries)

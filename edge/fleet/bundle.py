@@ -18,11 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from edge.fleet import bundle_file, bundle_parts, cpu_architectures
-from edge.fleet.bundle_file import BundleSource as BundleSource
-from edge.fleet.bundle_file import HelmSource as HelmSource
-from edge.fleet.bundle_file import ImageSource as ImageSource
-from edge.fleet.bundle_file import K3sSource as K3sSource
-from edge.fleet.bundle_file import SnapSource as SnapSource
+from edge.fleet.bundle_file import BundleSource, ImageSource
 from edge.fleet.downloads.registry import PulledImage
 from edge.fleet.manifest import (
     BLOBS,

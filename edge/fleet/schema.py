@@ -10,7 +10,6 @@ from typing import Any
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import Site
 from fl.config.json_schema import DIALECT, table_schema
-from fl.config.json_schema import PLAIN as PLAIN
 from fl.system.files import write_atomic
 
 FILE = Path(__file__).parent / "fleet.schema.json"

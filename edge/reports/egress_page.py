@@ -18,10 +18,11 @@ from markupsafe import Markup
 from edge.home import Home
 from edge.owner import datasets
 from edge.owner.egress import ledger_guard, site_pause, summary, withheld
-from edge.owner.egress.approvals import Approvals
 from edge.owner.egress.export import Selection, describe
 from edge.owner.egress.reader import Finding, Progress, Reader
+from edge.owner.egress.state import Entry
 from edge.owner.egress.study_filter import is_selected
+from edge.owner.egress.summary import MAX_EVENTS
 from edge.reports import policy_report, privacy
 from edge.reports.privacy_budget import budget_summary
 from fl import __version__
@@ -44,6 +45,8 @@ article:last-child { padding-bottom: 0; }
 @media (max-width: 640px) { .facts { grid-template-columns: 1fr; } }
 @media print { section { break-inside: auto; } h2 { break-after: avoid; } }
 """
+
+_APPROVAL_KEYS = ("seq", "time", "study", "project", "user", "accepted_risk", "risks")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +93,7 @@ def render(
     """
     reader = Reader(home.egress)
     overview = summary.Overview()
-    approvals = Approvals()
+    approvals = _Approvals()
     began = ""
     for entry in reader.forward(progress):
         began = began or entry["time"]
@@ -177,3 +180,29 @@ def _budget(home: Home, population: str, *, has_gap: bool) -> Budget:
 
 def _time(text: str) -> str:
     return text[:16].replace("T", " ")
+
+
+class _Approvals:
+    """Finds the approvals behind a report's replies, which may have been given before the report's period.
+
+    It reads the whole log in order. Its size depends only on the number of the owner's decisions.
+    """
+
+    def __init__(self) -> None:
+        self._latest: dict[str, Entry] = {}
+        self._relevant: dict[object, Entry] = {}
+
+    def add(self, entry: Entry, *, is_reported: bool) -> None:
+        study_id = entry.get("study", "")
+        if entry["event"] == "decision" and entry.get("outcome") == "approved":
+            self._latest[study_id] = {key: entry.get(key, "") for key in _APPROVAL_KEYS}
+        elif entry.get("approval") != "owner":
+            return
+        if is_reported and (approval := self._latest.get(study_id)):
+            self._relevant[approval["seq"]] = approval
+
+    def of_study(self, study_id: str) -> list[Entry]:
+        return [approval for approval in self._relevant.values() if approval["study"] == study_id][-MAX_EVENTS:]
+
+    def with_risk(self) -> list[Entry]:
+        return [approval for approval in self._relevant.values() if approval["accepted_risk"]]

@@ -9,7 +9,6 @@ from edge.home import Home
 from edge.owner.egress.export import Selection
 from edge.owner.egress.reader import Finding, Progress
 from edge.reports import egress_page
-from edge.reports.egress_page import Budget as Budget
 from fl.errors import ConfigError
 from fl.system.files import write_atomic
 

@@ -75,7 +75,7 @@ def _run() -> Schema:
             )
         ),
     }
-    sweep = _table("simulations.sweep_axes:Sweep", {"axes": None}) | mapping_schema({"type": ["array", "object"]})
+    sweep = _table("fl.runfile.sweep:Sweep", {"axes": None}) | mapping_schema({"type": ["array", "object"]})
     expect = mapping_schema(_table("fl.metrics.thresholds:Interval"))
     scenario_keys = {"config": None, "defaulted": None, "sweep": sweep, "scenario.expect": expect}
     run, scenario = _table("fl.runfile:RunConfig", run_keys), _table("simulations:Scenario", scenario_keys)

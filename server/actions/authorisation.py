@@ -191,7 +191,7 @@ class RunAuthoriser:
         return True
 
     def _check(self, setting: PathSetting) -> str:
-        if setting.key == "task.base" and sent_base.is_reference(setting.value):  # see ``base_check``
+        if setting.key == "task.base" and sent_base.is_reference(setting.value):  # see ``submission_checks``
             return setting.value
         path = resolve(self._home, setting.value)
         if path is None:

@@ -18,7 +18,7 @@ from typing import Any, Unpack, cast
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.aggregation import data_checks, missing_state, private
+from fl.aggregation import missing_state, private
 from fl.aggregation.cohort import min_sites_online
 from fl.arrays import ArrayFile
 from fl.config.toml import parse_toml
@@ -37,7 +37,6 @@ from fl.system.files.file_errors import writing
 from fl.tasks.builtin import row_filter
 from fl.tasks.registry.naming import not_deployable
 from fl.tasks.user_code.outline import of_source
-from fl.tasks.weights.frozen import check_complete
 from server import journals, submitting
 from server.actions import final_steps, uploaded_files
 from server.actions.authorisation import (
@@ -49,13 +48,12 @@ from server.actions.authorisation import (
     run_of_model,
     server_config,
 )
-from server.actions.base_check import check_base
 from server.actions.context import ActionContext
 from server.actions.idempotency import Idempotency
 from server.actions.projects import check_not_archived
-from server.actions.roster_check import check_roster
 from server.actions.run_tags import check_note, stored_tags
 from server.actions.seeds import with_drawn_seed
+from server.actions.submission_checks import check_base, check_models_are_complete, check_roster
 from server.actions.users import check_project
 from server.flower import fab
 from server.retention import references, retained_files
@@ -181,7 +179,7 @@ class RunActions:
             row_filter.refuse_network(config.task.get("filter"))
         uploaded_files.check_model(self._context.home, config.run.initial_model)
         self._check_app_models(config)
-        _check_models_are_complete(config)
+        check_models_are_complete(config)
         return config
 
     def select_sites(self, config: RunConfig, project: str, sites: Mapping[str, str]) -> RunConfig:
@@ -607,16 +605,6 @@ def _new_run(
     row = Run(project=project, priority=priority, start_s=start_s, tags=stored_tags(tags), note=check_note(note))
     row.sites = json.dumps(dict(sites or {}), sort_keys=True)
     return row
-
-
-def _check_models_are_complete(config: RunConfig) -> None:
-    """Refuse to evaluate a global model whose local tensors stayed at the sites, or to train an analysis's."""
-    if config.run.initial_model and config.kind.has_rounds:
-        with contextlib.suppress(JournalError):
-            data_checks.check_initial_model(config.run.initial_model)
-    for path in config.measure.models if config.measure else ():
-        with contextlib.suppress(JournalError), ArrayFile(Path(path)) as file:  # the run reports an unreadable file
-            check_complete(dict(file.layout.entries), "evaluated")
 
 
 def only_project(visible: Visible) -> str:

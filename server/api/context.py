@@ -2,24 +2,47 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import dataclasses
+import math
+import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fastapi import Request
+from sqlalchemy import func, select
+from starlette.concurrency import run_in_threadpool
 
 from fl.report.prices import NO_PRICES, Prices
-from server.api.audit_length import AuditLength
 from server.api.limits import Limit
 from server.api.run_output import Reader
 from server.events.hub import EventHub
 from server.home import Home
 from server.settings.access import AccessConfig, OidcConfig
 from server.store import Store
+from server.store.tables import Audit
 
 if TYPE_CHECKING:
     from server.actions import Actions
+
+
+class _AuditLength:
+    """The number of rows in the audit log, which all open streams of a process poll together."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._rows = 0
+        self._read_at = -math.inf
+
+    async def read(self, store: Store, *, not_before: float) -> int:
+        """Return the length as it was at this time of the monotonic clock, or later."""
+        async with self._lock:
+            if self._read_at < not_before:
+                began = time.monotonic()
+                self._rows = await run_in_threadpool(_count_audit_rows, store)
+                self._read_at = began
+            return self._rows
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,10 +69,15 @@ class Context:
     writes: Limit
     log_streams: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     """The number of open ``flwr log`` streams, by user."""
-    audit_length: AuditLength = dataclasses.field(default_factory=AuditLength)
+    audit_length: _AuditLength = dataclasses.field(default_factory=_AuditLength)
 
 
 def context_of(request: Request) -> Context:
     """Return the context of the request's application."""
     context: Context = request.app.state.context
     return context
+
+
+def _count_audit_rows(store: Store) -> int:
+    with store.read() as session:
+        return session.scalar(select(func.max(Audit.number))) or 0

@@ -12,12 +12,13 @@ Example::
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import json
 import os
 import shlex
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Self, Unpack
 from urllib.parse import urlsplit
@@ -30,7 +31,6 @@ from fl.system.network.loopback import is_loopback
 from server import views
 from server.client.admin import AdminMethods
 from server.client.connection import TIMEOUT_S, segment
-from server.client.events import Event, parse_events
 from server.client.files import FileMethods
 from server.client.forecasts import ForecastMethods
 from server.client.models import ModelMethods, artifact_path, scope
@@ -170,7 +170,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
                     self._http.stream("GET", "/events", params=params, headers=headers, timeout=timeout) as response,
                 ):
                     self._check(response)
-                    for number, event in parse_events(response.iter_lines()):
+                    for number, event in _parse_events(response.iter_lines()):
                         last_id, is_unreachable = number or last_id, False
                         yield event
                         last_event_at = time.monotonic()  # after the yield, so that the caller's time is not counted
@@ -210,3 +210,30 @@ def _time_range(last: str, from_s: float | None, to_s: float | None) -> dict[str
 def server_url() -> str | None:
     """Return the control plane's URL from ``FEDFLEET_SERVER``, if set."""
     return os.environ.get("FEDFLEET_SERVER") or None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Event:
+    """A live event from the control plane."""
+
+    topic: str
+    """Special topics: ``again`` (events were missed), ``alive`` (keep-alive), ``away`` (connection lost)."""
+    facts: Mapping[str, Any]
+
+
+def _parse_events(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
+    """Parse lines into pairs of id and event; an event without data is a keep-alive."""
+    number, topic, data = "", "message", ""
+    for line in lines:
+        field, _, value = line.partition(":")
+        value = value.removeprefix(" ")
+        match field:
+            case "id":
+                number = value
+            case "event":
+                topic = value
+            case "data":
+                data += value
+            case "" if not line:
+                yield number, Event(topic, json.loads(data)) if data else Event("alive", {})
+                number, topic, data = "", "message", ""

@@ -24,7 +24,6 @@ from server.commands.base_upload import with_uploaded_base
 from server.commands.query_result import print_notes, print_statistics, print_table, print_warnings
 from server.commands.run.run_client import as_plain, given, last_state, task_code
 from server.gates.queries import QUERY_PRIORITY, as_query
-from server.gates.queries import WAIT_S as WAIT_S
 
 if TYPE_CHECKING:
     from server.client import Client

@@ -101,9 +101,9 @@ def up(
     if not may_name_sites:
         _announce(what, home, given, has_task=task is not None)
     with console.busy("importing Flower"):
+        from fl.config.overrides import parse_overrides
         from fl.data.partitioning import SplitConfig
         from server.commands.access import dashboard
-        from server.flower.fab import parse_overrides
         from server.local import FederationConfig, LocalFederation, flower_cli
         from server.local.federation import MAX_SITES
         from server.local.population import with_sites

@@ -15,7 +15,6 @@ from pathlib import Path, PurePosixPath
 from fl.config import unknown
 from fl.config.names import printable
 from fl.config.overrides import flattened as flattened
-from fl.config.overrides import parse_overrides as parse_overrides
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.flower import app_settings

@@ -281,8 +281,8 @@ class LocalFederation:
             step("the data is partitioned among the sites")
         self._progress("starting SuperLink and the gateway", 1, 4)
         own_fork_server = not self.config.serverapps_share_imports
-        control = supervisor.start(self._group, self.server, say=self._say, own_fork_server=own_fork_server)
-        self.control = stack.enter_context(control)
+        supervisor.start(self._group, self.server, say=self._say, own_fork_server=own_fork_server)
+        self.control = stack.enter_context(self.server.connect())
         step("SuperLink and gateway are ready")
         with contextlib.closing(Registrar(self.server)) as registrar:
             self._wait(lambda: self._remove_earlier_sites(registrar), "the removal of earlier sites")

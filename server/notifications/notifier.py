@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from urllib.parse import quote
 
 from fl.console import human_seconds
 from fl.errors import FLError, UnreachableError
@@ -16,7 +17,6 @@ from fl.notify.messages import Message
 from fl.system.machine.clock import Jumps
 from server.home import Home
 from server.notifications import conditions
-from server.notifications.links import link_to
 from server.notifications.outbox import Outbox
 from server.settings.notify import NotifyConfig
 from server.store import Store
@@ -103,7 +103,7 @@ class Notifier:
     def deliver(self, recipient: NotifyConfig) -> None:
         """Deliver a recipient's due notifications."""
         stored = self.outbox.due(recipient.name)
-        due = [dataclasses.replace(message, link=link_to(message, self._public_url)) for message in stored]
+        due = [dataclasses.replace(message, link=_dashboard_link(message, self._public_url)) for message in stored]
         while due:
             messages = due if recipient.email else due[:1]
             due = due[len(messages) :]
@@ -142,3 +142,23 @@ def _repeat(step: Callable[[], object], stopped: threading.Event) -> None:
             last_error = err.message
         except Exception:
             log.exception("unexpected error in the notifier; continuing")
+
+
+def _dashboard_link(message: Message, public_url: str) -> str:
+    """Return the address of the page about a notification's subject; empty without ``control.public_url``."""
+    return public_url.rstrip("/") + _dashboard_path(message) if public_url else ""
+
+
+def _dashboard_path(message: Message) -> str:
+    subject = quote(message.subject)
+    match message.kind.partition(".")[0]:
+        case "run":
+            return f"/runs/{subject}"
+        case "pipeline":
+            return f"/pipelines/{subject}"
+        case "model" | "release":
+            return "/models"
+        case "budget":
+            return f"/sites/{subject}"
+        case _:  # the subject may be a site, a group of sites or a part of the centre; the overview lists its problem
+            return "/"

@@ -49,27 +49,7 @@ STUCK_AFTER_S = 30.0
 """If a run has been pending for this long, the executor is considered hung."""
 
 
-def start(group: Group, home: Home, *, say: Callable[[str], None], own_fork_server: bool = False) -> Control:
-    """Start the centre's processes and wait until sites can reach it.
-
-    Args:
-        group: The process group. SuperLink's temporary keys are erased when the group ends.
-        home: The centre's state directory, created by ``server.registry.registrar.init_home``.
-        say: Called with each progress message.
-        own_fork_server: Whether ServerApps get a fork server of their own even if the environment names one.
-
-    Returns:
-        A Control API client for SuperLink, which the caller must close.
-
-    Raises:
-        ConfigError: If the state directory is not initialised.
-        ProcessError: If a process keeps crashing, or is not ready in time.
-    """
-    start_processes(group, home, say=say, own_fork_server=own_fork_server)
-    return home.connect()
-
-
-def start_processes(
+def start(
     group: Group,
     home: Home,
     *,
@@ -77,7 +57,21 @@ def start_processes(
     with_control_plane: bool = False,
     own_fork_server: bool = False,
 ) -> None:
-    """As ``start``, without importing Flower into the supervisor unless runs were interrupted."""
+    """Start the centre's processes and wait until sites can reach it.
+
+    Flower is imported into this process only if runs were interrupted.
+
+    Args:
+        group: The process group. SuperLink's temporary keys are erased when the group ends.
+        home: The centre's state directory, created by ``server.registry.registrar.init_home``.
+        say: Called with each progress message.
+        with_control_plane: Whether to start the control plane too.
+        own_fork_server: Whether ServerApps get a fork server of their own even if the environment names one.
+
+    Raises:
+        ConfigError: If the state directory is not initialised.
+        ProcessError: If a process keeps crashing, or is not ready in time.
+    """
     home.config()
     group.on_hang = functools.partial(hangs.record, home)
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp

@@ -59,11 +59,10 @@ from server import hangs
 from server.events.hub import EventHub
 from server.home import Home
 from server.scheduler import journal_lock, models, queue, space
-from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
 from server.scheduler.launches import Launches
-from server.scheduler.notify import publish
+from server.scheduler.publishers import AuditWatch, publish_records
 from server.scheduler.reconnection import Reconnection
 from server.scheduler.rollouts import Rollouts
 from server.scheduler.states import ACTIVE
@@ -532,7 +531,7 @@ class Controller:
                 ingest.forget()
                 raise
             ingest.done(records)
-            publish(self.live, run.name, run.project, records, now_s=self.now())
+            publish_records(self.live, run.name, run.project, records, now_s=self.now())
             if self._traces:
                 self._traces.send(run.name, run.project, records, ingest.seen)
 

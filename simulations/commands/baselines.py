@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fl import console
-from fl.commands.options import AsCsv, AsJson
+from fl.commands.options import AsCsv, AsJson, Overrides
 from fl.config import unknown
 from fl.errors import ConfigError
 from fl.report.formatting import names, plural
 from fl.system.files import timestamped_path
 from fl.system.gpu import nvml_check
 from simulations import sources
-from simulations.commands.options import Overrides, Source
+from simulations.commands.options import Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_options
 from simulations.commands.sweep import SweepError, parse_seeds
 

@@ -13,7 +13,7 @@ from fl.runfile import options
 from fl.runfile.ineffective_keys import with_task_directions
 from fl.tasks import registry
 from fl.tasks.user_code.outline import of_task
-from simulations import effects, site_count
+from simulations import checks, effects
 from simulations.deployment_note import deployment_note
 from simulations.engine import isolation
 from simulations.inputs import Inputs
@@ -33,7 +33,7 @@ def check_scenario(source: Source) -> dict[str, Any]:
         with isolation.of_run(scenario.run_config(), source.directory, task), isolation.trial(task):
             world, _ = build(scenario, task)
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
-        site_count.check(scenario.config, aggregator, world.population.names)
+        checks.check_site_count(scenario.config, aggregator, world.population.names)
         effects.check_strategy(scenario.config, task)
         with_task_directions(scenario.config, of_task(task))  # refuses a best_by without a direction
         notes = [effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(world.population.names))]

@@ -5,7 +5,6 @@ from typing import Annotated
 
 import typer
 
-from fl.commands.options import Overrides as Overrides
 from simulations.scenario import shipped
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
-from fl.commands.options import AsJson
+from fl.commands.options import AsJson, Overrides
 from fl.errors import ConfigError, FLError, UnreachableError
 from fl.report.formatting import names, plural, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, group_by_message
@@ -19,7 +19,7 @@ from fl.runfile.sweep import parse_seeds as parse_seeds
 from fl.system.files import timestamped_path
 from fl.system.gpu import nvml_check
 from simulations import effects, sources
-from simulations.commands.options import Overrides, Source
+from simulations.commands.options import Source
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.outcome import ExpectationError, Outcome
 from simulations.scenario import Variant

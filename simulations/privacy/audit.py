@@ -29,6 +29,7 @@ from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
 from fl.privacy.audit import Audit
 from fl.runfile import EvaluationConfig, JournalConfig, RoundConfig, RunConfig, options
+from fl.runfile.population import PopulationConfig
 from fl.system.gpu import nvml_check
 from fl.tasks import registry, shards
 from fl.tasks.base import Site, Task
@@ -37,7 +38,6 @@ from fl.tasks.trainer.loop import evaluate
 from fl.tasks.weights.frozen import Role
 from simulations.run import simulate
 from simulations.scenario import Scenario
-from simulations.world.population import PopulationConfig
 from simulations.world.simulated import build
 
 

@@ -20,6 +20,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.privacy.terms import Terms
 from fl.projects.script import is_script
 from fl.runfile import RunConfig
+from fl.runfile.population import PopulationConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
@@ -32,9 +33,8 @@ from fl.tasks.trainer import loop, parameters
 from fl.worker import privacy
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.complete_model import trained_arrays
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
-from simulations.world.population import PopulationConfig
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.engine.worker_spec import create_task
 from simulations.inputs import Inputs
 from simulations.outcome import Outcome
-from simulations.run import Progress
+from simulations.progress_line import Progress
 from simulations.scenario import Scenario, Variant
 from simulations.sweep.pool import Failed, Run, execute_runs
 from simulations.sweep.progress import show_progress

@@ -28,7 +28,8 @@ from simulations import sources
 from simulations.engine.process import WorkerProcess
 from simulations.engine.worker_pool import Crash, WorkerPool
 from simulations.outcome import Outcome
-from simulations.run import Progress, simulate
+from simulations.progress_line import Progress
+from simulations.run import simulate
 from simulations.scenario import Scenario
 
 PROGRESS_INTERVAL_S = 0.2

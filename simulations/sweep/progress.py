@@ -11,7 +11,7 @@ from fl import console
 from fl.metrics import loss_name
 from simulations.outcome import Outcome
 from simulations.progress import bars
-from simulations.run import Progress
+from simulations.progress_line import Progress
 from simulations.sweep.pool import Failed, RunEvent
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fl.runfile.population import Population
 from fl.tasks.base import Site, Task
 from fl.tasks.data.loading import loaders
 from fl.tasks.data.survey import Survey
 from fl.tasks.interface.site import use_site
-from simulations.world.population import Population
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset

@@ -20,6 +20,7 @@ from fl.protocol.operations import ANALYSIS, InitialStep, RunQuery, Train, opera
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
 from fl.runfile.ineffective_keys import check_methods
+from fl.runfile.population import Population
 from fl.runfile.rules import analysis_rules
 from fl.tasks.base import Site, Task
 from fl.tasks.interface import opt_in
@@ -31,7 +32,6 @@ from simulations.world.clock import START_TIME_S
 from simulations.world.devices import HOUR_S, Equipment
 from simulations.world.faults import FaultConfig, sample_faults
 from simulations.world.pooled import PooledPopulation, PooledTask
-from simulations.world.population import Population
 from simulations.world.port import RequestOutcome
 
 MASK_STAGE = "mask"

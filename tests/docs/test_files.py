@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 import yaml
 
-from edge.fleet.bundle import BundleSource
+from edge.fleet.bundle_file import BundleSource
 from edge.fleet.config import Fleet, merged
 from edge.home import SiteFile
 from edge.owner.datasets import from_table
@@ -19,6 +19,7 @@ from edge.runner.executors.pods.config import PodConfig
 from fl.config import load
 from fl.policy.loader import Policy
 from fl.runfile import options
+from fl.runfile.population import read_fleet
 from fl.strategies.registry import create
 from fl.tasks import registry
 from server.commands.model.model_gate import Gate
@@ -26,7 +27,6 @@ from server.settings.control_plane import ControlPlaneConfig
 from server.settings.pipeline import PipelineConfig
 from server.settings.server import ServerConfig
 from simulations import Scenario
-from simulations.world.population import read_fleet
 from tests.support import pages
 
 

@@ -1,5 +1,6 @@
 """A run continues while short-lived certificates are renewed and the CA is rotated."""
 
+import contextlib
 import os
 import types
 from pathlib import Path
@@ -41,7 +42,9 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates
     write_atomic(tmp_path / "token", join_tokens.invite(registry.enrolment, "berlin").encode(), mode=0o600)
     site.mkdir(mode=0o700)
     write_atomic(site / "policy.toml", opened())
-    with Group() as group, supervisor.start(group, home, say=print) as control:
+    with Group() as group, contextlib.ExitStack() as stack:
+        supervisor.start(group, home, say=print)
+        control = stack.enter_context(home.connect())
         argv = [program("fl"), "site", "run", "--home", str(site), "--token", f"@{tmp_path / 'token'}"]
         group.start("site", argv, env=os.environ, log=tmp_path / "site.log")
         centre = types.SimpleNamespace(home=home.path, group=group, control=control)

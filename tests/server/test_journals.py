@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from fl.config import load
+from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError
 from fl.journal.event_log import load_config, load_state
 from fl.runfile import RunConfig
@@ -133,5 +134,5 @@ APPS = Path(__file__).parents[2]
     ],
 )
 def test_an_app_that_declares_secagg_receives_the_servers_secagg_directory(tmp_path, app, options, expected):
-    _, _, config = fab.prepared(APPS / app, fab.parse_overrides(options), secagg=tmp_path)
+    _, _, config = fab.prepared(APPS / app, parse_overrides(options), secagg=tmp_path)
     assert config.get("secagg") == (str(tmp_path) if expected == "the directory" else expected)

@@ -12,7 +12,7 @@ from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from server.commands.run.run_check import check
 from simulations import Scenario, effects, simulate
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from simulations.scenario import shipped
 from simulations.sources import settings
 from simulations.world.simulated import build

@@ -25,7 +25,7 @@ from fl.tasks.trainer.loop import initial_arrays, train
 from fl.worker.worker import Worker
 from simulations import Scenario, simulate
 from simulations.parity import prove
-from simulations.run import Progress
+from simulations.progress_line import Progress
 
 RUN: dict[str, Any] = {
     "task": {"name": "digits", "network": "mlp"},

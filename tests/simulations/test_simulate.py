@@ -15,7 +15,7 @@ from fl.journal.event_log import Journal, read
 from fl.tasks import registry
 from fl.tasks.trainer import parameters
 from simulations import Scenario, simulate
-from simulations.run import Progress
+from simulations.progress_line import Progress
 
 ROUNDS = 4
 SCENARIO: dict[str, Any] = {

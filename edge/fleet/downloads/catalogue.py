@@ -1,20 +1,26 @@
-"""The files that a build needs. The only place where the lock file is consulted."""
+"""The files that a build needs, and the lock file beside its bundle file.
+
+The lock file has the address and digest that each pinned version had when it was first used.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from edge.fleet.downloads import lock_file
-from edge.fleet.downloads.cache import Cache, Remote
+from edge.fleet.downloads.cache import Cache, Remote, exclusive
 from edge.fleet.downloads.client import Client, parse, shown
 from fl import console
-from fl.errors import InputError
-from fl.system.files import open_atomic, storage_error
+from fl.config import load, to_dict
+from fl.errors import BusyError, ConfigError, InputError
+from fl.system.files import open_atomic, storage_error, write_atomic
 from fl.system.text import counted
+
+_LOCK_FORMAT = 1
 
 
 class Catalogue:
@@ -32,7 +38,7 @@ class Catalogue:
 
     @functools.cached_property
     def _locked_entries(self) -> dict[str, Remote]:
-        return lock_file.read(self._lock)
+        return _read_lock_file(self._lock)
 
     def pin(self, key: str, look_up: Callable[[], Remote]) -> Remote:
         """Return an entry of the lock file. Only if it has none, ask the publisher."""
@@ -94,7 +100,7 @@ class Catalogue:
     def save_lock(self) -> None:
         """Add the new entries to the lock file."""
         if self._new_entries:
-            lock_file.add(self._lock, self._new_entries)
+            _add_to_lock_file(self._lock, self._new_entries)
             console.say(f"recorded {counted(len(self._new_entries), 'checksum')} in {self._lock}")
 
     def export(self, mirror: Path) -> None:
@@ -111,3 +117,28 @@ class Catalogue:
                 raise storage_error(target, err) from err
             with open_atomic(target) as copy, path.open("rb") as original:
                 shutil.copyfileobj(original, copy)
+
+
+def _read_lock_file(path: Path) -> dict[str, Remote]:
+    """Return the entries, or none if the file does not exist."""
+    try:
+        document = json.loads(path.read_bytes())
+        if document["format"] != _LOCK_FORMAT:
+            raise ValueError(f"it has format {document['format']}, this fl reads {_LOCK_FORMAT}")
+        return {key: load(Remote, entry) for key, entry in document["entries"].items()}
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, ConfigError) as err:
+        hint = "restore it, or delete it to accept the publishers' current checksums"
+        raise ConfigError(f"cannot read the lock file {path}: {err}", hint=hint) from err
+
+
+def _add_to_lock_file(path: Path, entries: Mapping[str, Remote]) -> None:
+    """Add entries. Existing ones are never changed or removed."""
+    with exclusive(path.with_name(f".{path.name}.writing"), path.name):
+        merged = _read_lock_file(path)
+        for key, remote in entries.items():
+            if merged.setdefault(key, remote) != remote:
+                raise BusyError(f"another build recorded a different {key} in {path}", hint="repeat the command")
+        document = {"format": _LOCK_FORMAT, "entries": {key: to_dict(remote) for key, remote in merged.items()}}
+        write_atomic(path, json.dumps(document, indent=1, sort_keys=True) + "\n")

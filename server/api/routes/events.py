@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator
+from typing import Annotated, TypeVar
 
 from fastapi import APIRouter, Header, Query, Request
 from fastapi.responses import StreamingResponse
 from starlette.concurrency import run_in_threadpool
 
-from fl.errors import InputError
-from server.api.auth import CurrentUser, current_user
+from fl.errors import InputError, StorageError
+from server.api.auth import CurrentUser, current_user, signed_in
 from server.api.context import context_of
 from server.api.errors import RateLimitError
 from server.api.routes.runs import visible_run
-from server.api.stream_access import while_allowed
 from server.events.hub import Change, as_event
 
 router = APIRouter(tags=["events"])
@@ -22,6 +25,11 @@ TOPICS = ("run", "round", "reply", "metric", "site", "model", "release", "pipeli
 RUN_TOPICS = frozenset({"run", "round", "reply", "metric", "model", "release"})
 PROJECT_TOPICS = RUN_TOPICS | {"pipeline"}
 ADMIN_TOPICS = frozenset({"audit", "user"})
+
+T = TypeVar("T")
+
+IDLE_CHECK_S = 0.5
+"""Interval between the checks of a stream that has nothing to send."""
 
 
 class EventStream(StreamingResponse):
@@ -57,7 +65,7 @@ async def events(
             return False
         return may_see(current, change)
 
-    batches = while_allowed(request, current, context.live.watch(wants, since=last_event_id))
+    batches = _while_allowed(request, current, context.live.watch(wants, since=last_event_id))
     return EventStream((as_event(batch) async for batch in batches), headers={"X-Accel-Buffering": "no"})
 
 
@@ -66,3 +74,44 @@ def may_see(current: CurrentUser, change: Change) -> bool:
     if change.topic in ADMIN_TOPICS:
         return current.may("admin")
     return current.visible is None or change.topic not in PROJECT_TOPICS or change.project in current.visible
+
+
+async def _while_allowed(request: Request, current: CurrentUser, items: AsyncIterator[T]) -> AsyncIterator[T]:
+    """Yield each item only if the user's access is unchanged after the item has arrived, and end once it is not.
+
+    Every change of access writes a row of the audit log, whichever process makes it. A stream therefore authenticates
+    again only after a new row, or when its credential expires. A process's streams share each read of the newest row.
+    """
+    access = _Access(request, current)
+    while True:
+        arrival = asyncio.ensure_future(anext(items, None))
+        try:
+            while not (await asyncio.wait([arrival], timeout=IDLE_CHECK_S))[0]:
+                if not await access.is_unchanged(max_age_s=IDLE_CHECK_S):
+                    return
+        finally:
+            arrival.cancel()
+        item = arrival.result()
+        if item is None or not await access.is_unchanged(max_age_s=0.0):
+            return
+        yield item
+
+
+class _Access:
+    """One stream's access, and the audit log's length when it was last authenticated."""
+
+    def __init__(self, request: Request, current: CurrentUser) -> None:
+        self._request = request
+        self._current = current
+        self._checked_rows: int | None = None
+
+    async def is_unchanged(self, *, max_age_s: float) -> bool:
+        """Access that cannot be checked counts as changed, so that the client reconnects."""
+        context = context_of(self._request)
+        with contextlib.suppress(StorageError, RateLimitError):
+            rows = await context.audit_length.read(context.store, not_before=time.monotonic() - max_age_s)
+            if rows == self._checked_rows and context.actions.users.now() <= self._current.expires_s:
+                return True
+            self._checked_rows = rows
+            return await run_in_threadpool(signed_in, self._request) == self._current
+        return False

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
+import importlib.metadata
 import json
 import os
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from fl.errors import ConfigError
 from fl.projects import imports, limits, manifest, script
 from fl.projects.imports import Need
+from fl.projects.limits import RESERVED_MODULES
 from fl.projects.modules import Modules
 from fl.system.formatting import join_names
-from server.checks.project.libraries import Libraries
 
 MAX_NAMES = 20
 
@@ -24,6 +29,10 @@ _SETTINGS_SUFFIXES = (".yaml", ".yml", ".json", ".toml", ".cfg", ".ini")
 _WORD = re.compile(r"[\w./-]+")
 _MAX_SETTINGS_BYTES = 256 << 10
 """A larger file is a vocabulary or a table, whose words name no files."""
+
+SITE_INSTALLATION = "fedfleet[torch]"
+SITE_MODULES = RESERVED_MODULES | {"PIL", "pyarrow", "safetensors", "scipy", "sklearn", "yaml"}
+"""The usual modules of ``SITE_INSTALLATION``, which the submitter need not have installed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,7 +60,7 @@ class Source:
         self.files = files
         self.directory = directory
         self.manifest = manifest.of_files(files)
-        self.libraries = Libraries(self.manifest.requirements if self.manifest else ())
+        self.libraries = _Libraries(self.manifest.requirements if self.manifest else ())
         self._module = str(task["name"]).partition(":")[0]
         self._modules = Modules(directory)
         self.is_script = script.is_script(task["name"])
@@ -166,3 +175,53 @@ def _path_text(node: ast.expr) -> str:
     parts = [*node.args, *parts] if isinstance(node, ast.Call) else [node, *parts]
     texts = [part.value for part in parts if isinstance(part, ast.Constant) and isinstance(part.value, str)]
     return "/".join(texts)
+
+
+class _Libraries:
+    """Decides which modules a site has: those of every task image, and those of the declared requirements.
+
+    It relates modules to distributions by the metadata of those that are installed on this machine.
+    """
+
+    def __init__(self, requirements: Iterable[str]) -> None:
+        self._declared = [Requirement(text) for text in requirements]
+
+    @functools.cached_property
+    def absent(self) -> list[str]:
+        """The declared libraries that this machine lacks, and whose modules are therefore unknown."""
+        from fl.flower.apps import environment
+
+        applying = filter(environment.applies, self._declared)
+        return [found.name for found in applying if environment.installed(found.name) is None]
+
+    def provide(self, module: str) -> bool:
+        """Return whether a top-level module is known to be at a site that meets the requirements."""
+        if module in SITE_MODULES:
+            return True
+        names = [module, *self._distributions.get(module, ())]
+        return any(canonicalize_name(name) in self._available for name in names)
+
+    def installed_name(self, module: str) -> str:
+        """Return the name under which a module is installed here, such as ``scikit-image``; empty if it is not."""
+        return next(iter(self._distributions.get(module, ())), "")
+
+    @functools.cached_property
+    def _distributions(self) -> Mapping[str, list[str]]:
+        found = importlib.metadata.packages_distributions()
+        return {module: list(filter(None, names)) for module, names in found.items()}  # a damaged one has no name
+
+    @functools.cached_property
+    def _available(self) -> set[str]:
+        from fl.flower.apps import environment
+
+        pending = [Requirement(SITE_INSTALLATION), *self._declared]
+        seen: set[tuple[str, frozenset[str]]] = set()
+        while pending:
+            requirement = pending.pop()
+            key = (canonicalize_name(requirement.name), frozenset(requirement.extras))
+            if key in seen:
+                continue
+            seen.add(key)
+            if distribution := environment.installed(requirement.name):
+                pending += distribution.dependencies(["", *requirement.extras])
+        return {name for name, _ in seen}

@@ -6,27 +6,29 @@ with another. Models are compared as arrays, so any trainer can be rehearsed.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from fl import console
 from fl.config.names import printable
 from fl.errors import ConfigError, TaskError
-from fl.projects import plugins
+from fl.projects import plugins, script
 from fl.projects.script import is_script
 from fl.runfile import RunConfig
+from fl.system.confinement import task_confinement, task_paths
+from fl.system.confinement.referred_calls import SHARED_MEMORY
 from fl.system.confinement.task_confinement import Access
 from fl.system.current_task import task_variables
 from fl.system.formatting import one_line
 from server.checks.project.trial import library_path
-from server.checks.rehearsal import confining
 from server.checks.rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
 from server.checks.rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step
 
@@ -41,6 +43,10 @@ runpy.run_module("{__package__}.site_process", run_name="__main__")
 """
 """Confines the process before any library has started a thread."""
 _WORDS = {True: "yes", False: "no", None: "unknown"}
+
+NOT_CONFINED = (
+    "this computer cannot confine the code, so the rehearsal does not show whether it needs the network or other files"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,11 +83,11 @@ def rehearse(config: RunConfig, directory: Path, data: Path) -> Report:
     files = plugins.task_files(config.task["name"], directory, config.code)
     with (
         tempfile.TemporaryDirectory(prefix="fl-rehearsal-", ignore_cleanup_errors=True) as scratch,
-        confining.access_for(config, directory, data.resolve(), Path(scratch).resolve()) as access,
+        _confined_access(config, directory, data.resolve(), Path(scratch).resolve()) as access,
     ):
         rehearsal = _Rehearsal(config, files, directory, data.resolve(), Path(scratch).resolve(), access)
         if access is None and files:
-            rehearsal.warnings.append(confining.NOT_CONFINED)
+            rehearsal.warnings.append(NOT_CONFINED)
         answers = rehearsal.answers()
     warnings = [answer.warning for answer in answers.values() if answer.warning]
     if is_script(config.task["name"]):
@@ -169,3 +175,38 @@ class _Rehearsal:
         if entries and all(entry.is_dir() for entry in entries) and not has_trained:
             hint += f"; if --data has a directory for each site, name one, such as {entries[0]}"
         return printable(hint)
+
+
+@contextlib.contextmanager
+def _confined_access(config: RunConfig, directory: Path, data: Path, scratch: Path) -> Iterator[Access | None]:
+    """Yield the rights of the processes that rehearse the run file in ``directory``.
+
+    They are those of custom code at a site, so that a researcher meets each refusal before submitting.
+    """
+    if ":" not in config.task["name"] or sys.platform != "linux" or task_confinement.obstacle():
+        yield None
+        return
+    home = scratch / "home"
+    home.mkdir()
+    has_ranks = bool(config.task.get("torchrun"))
+    has_namespaces = task_confinement.has_namespaces()
+    software = list(task_paths.installed())
+    name = config.task.get("environment") if script.is_script(config.task["name"]) else None
+    if interpreter := name and os.environ.get(script.environment_variable(name)):
+        software += task_paths.environment_of(interpreter)
+    # A site's owner supplies a base model, or the run sends it.
+    bases = [
+        str(directory / value)
+        for key in ("base", "weights")
+        if isinstance(value := config.task.get(key), str) and value
+    ]
+    with tempfile.TemporaryDirectory(prefix="fl-rehearsal-", dir=SHARED_MEMORY) as shared_memory:
+        yield Access(
+            readable=(*software, *bases, str(data), *task_paths.lend_weights(home)),
+            writable=(str(scratch),),
+            home=str(home),
+            shared_memory=shared_memory,
+            has_network=bool(config.code and config.code.network) or (has_ranks and not has_namespaces),
+            has_ranks=has_ranks,
+            has_namespaces=has_namespaces,
+        )

@@ -71,7 +71,7 @@ def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
         for part, path in supervisor.logs(where).items():
             combined_log.follow(part, path)
         where.runs.mkdir(exist_ok=True)
-        supervisor.start_processes(group, where, say=combined_log.say, with_control_plane=True)
+        supervisor.start(group, where, say=combined_log.say, with_control_plane=True)
         facts = discovery.write_facts(where.path, where.reach()[0], where)
         facts["control"] = supervisor.wait_for_control_plane(group, where, say=combined_log.say)
         combined_log.say(f"the control plane is at {facts['control']}")

@@ -27,6 +27,7 @@ from fl.tasks.runtime.device import choose
 from fl.tasks.runtime.memory import is_out_of_memory
 from fl.tasks.runtime.meter import peak_memory_bytes
 from fl.tasks.trainer.loop import LoopReport, class_weights
+from fl.tasks.user_code.seeds import global_states
 from fl.worker.compute import training_config_for
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.memory import HeapTrimmer, retain_freed_memory
@@ -37,7 +38,6 @@ from simulations.engine.vectorised.means import Means
 from simulations.engine.vectorised.optimisers import Optimiser, is_plain
 from simulations.engine.vectorised.parameters import Parameters
 from simulations.engine.vectorised.program import Program, has_default, precision_of
-from simulations.engine.vectorised.randomness import global_states
 from simulations.engine.vectorised.support import UnsupportedError
 from simulations.engine.work import BLOCK, Executor, Model, SimulatedJob, groups
 

@@ -9,7 +9,6 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from fl.tasks.user_code.seeds import global_states as global_states
 from simulations.engine.flower.seeding import seed_all
 
 T = TypeVar("T")

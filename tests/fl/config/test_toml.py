@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.fleet.bundle import BundleSource
+from edge.fleet.bundle_file import BundleSource
 from edge.fleet.config import Fleet
 from fl.config import load
 from fl.config.toml import MAX_BYTES, MAX_DEPTH, read_toml

@@ -15,10 +15,10 @@ from fl.aggregation import content_split
 from fl.data import data_warnings
 from fl.errors import FaultError, RunError, TaskError
 from fl.journal.checkpoint import model_path
+from fl.runfile.population import Population, PopulationConfig
 from fl.tasks import Site
 from fl.tasks.data.loading import training_set
 from fl.tasks.inline import groups
-from simulations.world.population import Population, PopulationConfig
 
 RANDOM = np.random.default_rng(0)
 X = RANDOM.normal(size=(150, 20)).astype(np.float32)

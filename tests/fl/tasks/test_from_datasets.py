@@ -16,13 +16,13 @@ import fl
 from fl.commands import task as commands
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, JournalError, TaskError
+from fl.runfile.population import Population, PopulationConfig
 from fl.tasks import Site, Task, create
 from fl.tasks.base import overrides
 from fl.tasks.per_example.records import Records
 from fl.tasks.registry import naming
 from fl.tasks.registry.naming import reference
 from fl.tasks.user_code import outline as outline_module
-from simulations.world.population import Population, PopulationConfig
 
 X = torch.randn(60, 2, generator=torch.Generator().manual_seed(0))
 Y = X @ torch.tensor([1.0, -2.0])

@@ -21,7 +21,7 @@ from fl.tasks.weights import sent_base
 from fl.tasks.weights.sent_base import archive, local
 from fl.tasks.weights.sent_base.cache import Cache
 from server import journals
-from server.actions.base_check import check_base
+from server.actions.submission_checks import check_base
 from server.commands import weights
 from server.home import Home
 from tests.support.bases import FILES, pack, write_base

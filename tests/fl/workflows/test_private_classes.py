@@ -31,7 +31,7 @@ from fl.workflows.analytics import RESULT
 from fl.workflows.private_evaluation import noised_scores
 from fl.workflows.training import Engine
 from simulations import simulate
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from tests.fl.workflows.test_private import Sites
 
 pytestmark = pytest.mark.guarantee

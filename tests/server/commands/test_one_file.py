@@ -23,7 +23,7 @@ from server.commands import run
 from server.local import shards
 from server.processes import supervisor
 from simulations import Scenario
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 from tests.support.studies import RUN, study
 
 DIGITS = '[task]\nname = "digits"\n[run]\nseed = 7\n'

@@ -31,6 +31,7 @@ from server.commands import connect, data, data_client, model, run
 from server.commands.access import user, user_admin
 from server.flower import fab
 from server.flower.runs import build_app
+from server.gates.queries import WAIT_S
 from server.scheduler import uploaded_tasks
 from server.store.tables import Model, Run, Site
 from tests.support import control_planes
@@ -309,7 +310,7 @@ def test_a_query_does_not_inherit_how_rounds_were_trained(centre, tmp_path, comm
     query = RunConfig.from_dict(centre.query("bob", f"{command} --secagg").config)
     plain = RunConfig(task=query.task)
     assert query.secagg
-    assert query.round == dataclasses.replace(plain.round, wait_s=data_client.WAIT_S)
+    assert query.round == dataclasses.replace(plain.round, wait_s=WAIT_S)
     assert (query.strategy, query.journal) == (plain.strategy, plain.journal)
 
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError
 from server.flower import fab
 
@@ -82,10 +83,10 @@ def test_a_component_that_is_not_there_is_named(tmp_path):
     ],
 )
 def test_options_are_read_as_flower_reads_them(options, values):
-    assert fab.parse_overrides(options) == values
+    assert parse_overrides(options) == values
 
 
 @pytest.mark.parametrize("options", [["rounds"], ["rounds=5", "fast"], ["=5"], ["a="]])
 def test_an_option_that_cannot_be_read_is_refused(options):
     with pytest.raises(ConfigError, match=r"as key=value"):
-        fab.parse_overrides(options)
+        parse_overrides(options)

@@ -39,7 +39,8 @@ def home(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def group(home):
-    with Group() as group, supervisor.start(group, home, say=print):
+    with Group() as group:
+        supervisor.start(group, home, say=print)
         yield group
 
 

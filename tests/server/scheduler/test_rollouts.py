@@ -9,7 +9,7 @@ from fl.errors import BusyError, ConfigError
 from server import backup
 from server.home import Home
 from server.registry import releases as registry
-from server.scheduler.audit_watch import AuditWatch
+from server.scheduler.publishers import AuditWatch
 from server.scheduler.rollouts import KEEP_UNUSED_S, Rollouts
 from server.store import releases
 from tests.support.control_planes import OPERATOR

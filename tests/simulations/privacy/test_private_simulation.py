@@ -18,11 +18,11 @@ from fl.journal.event_log import read
 from fl.privacy.audit import Audit
 from fl.privacy.cost import epsilon_of, rho_of
 from fl.privacy.terms import Terms
+from fl.runfile.population import PopulationConfig
 from fl.tasks.per_example import sums
 from simulations import Scenario, simulate
 from simulations.privacy.audit import audit
 from simulations.world.faults import FaultConfig
-from simulations.world.population import PopulationConfig
 from tests.fl.workflows.test_private import config
 from tests.simulations.test_scenarios_shipped import scenario
 

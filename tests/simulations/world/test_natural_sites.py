@@ -18,7 +18,7 @@ from fl.data.tables.words import normalise
 from fl.errors import ConfigError, TaskError
 from server.local import shards
 from simulations import Scenario, simulate, subsets
-from simulations.run import create_task
+from simulations.engine.worker_spec import create_task
 
 HOSPITALS = ["St. Mary's", "ST.  MARY'S ", "../Zürich/Nord", "北京"]
 NAMES = ["site-" + site_naming.site_names(["北京"])["北京"][5:], "st-mary-s", "zurich-nord"]

@@ -15,9 +15,9 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.data.tables import totals
 from fl.errors import ConfigError, FaultError, TaskError
+from fl.runfile.population import Population, PopulationConfig
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.trainer.loop import centralised
-from simulations.world.population import Population, PopulationConfig
 from tests.support.workbooks import write_workbook
 
 AGES = list(range(20, 80, 2))

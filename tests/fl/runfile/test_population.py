@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError, TaskError
+from fl.runfile.population import Population, PopulationConfig, read_fleet
 from fl.tasks.base import Site, Task
-from simulations.world.population import Population, PopulationConfig, read_fleet
 
 LABELS = np.repeat(np.arange(10), 30)
 
