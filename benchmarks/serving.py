@@ -29,8 +29,9 @@ import numpy as np
 from benchmarks.prediction import prediction
 from benchmarks.support.processes import cpu_s
 from benchmarks.support.report import Row, main
-from edge.home import Home, ServingSettings, SiteFile
+from edge.home import Home
 from edge.serving.controller import Controller
+from edge.site_file import ServingSettings, SiteFile
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
 from fl.predict.manifest import Input

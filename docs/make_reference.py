@@ -24,9 +24,9 @@ import click
 from edge.fleet.bundle_file import BundleSource, Download
 from edge.fleet.config import Fleet
 from edge.fleet.config.site_config import Site
-from edge.home import SiteFile
 from edge.owner.datasets import Dataset
 from edge.runner.executors.pods.config import PodConfig
+from edge.site_file import SiteFile
 from fl import console, errors
 from fl.causes import Cause
 from fl.commands import tree

@@ -6,9 +6,10 @@ import re
 from pathlib import Path
 
 from edge.enrolment.first_policy import is_enrolled
-from edge.home import Home, load_site
+from edge.home import Home
 from edge.owner import datasets
 from edge.owner.owner_input import refuse_link
+from edge.site_file import load_site
 from fl.config import read_toml
 from fl.config.names import printable
 from fl.config.toml import MAX_BYTES, decode_text, parse_toml

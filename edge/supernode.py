@@ -13,7 +13,8 @@ import http.client
 import json
 import secrets
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.data.column_mapping import SiteTask
 from fl.system.current_task import task_variables
 from fl.system.files import state_directory, write_atomic

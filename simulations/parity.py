@@ -34,8 +34,8 @@ from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
 from simulations.engine.worker_spec import create_task
-from simulations.progress_line import Progress
-from simulations.run import ProgressReporter, create_keys
+from simulations.progress_line import Progress, ProgressReporter
+from simulations.run import create_keys
 from simulations.world.clock import NO_DEADLINE_S
 from simulations.world.port import SimulatedSites
 from simulations.world.replay import Deployed, Replay

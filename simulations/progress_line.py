@@ -1,4 +1,4 @@
-"""A simulation's progress as text, and as one line that a notebook updates in place."""
+"""A simulation's progress: read from its journal, as text, and as one line that a notebook updates in place."""
 
 from __future__ import annotations
 
@@ -8,11 +8,17 @@ import importlib
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from fl import console
+from fl.journal import events
+from fl.journal.event_log import Journal
+from fl.journal.state import Record
 from fl.metrics import loss_name
 from fl.report import formatting
+from fl.report.summary import sums_done
 from fl.system.text import counted
+from simulations.world.clock import VirtualTime
 
 UPDATE_EVERY_S = 0.25
 """Faster rounds are not all shown, because Jupyter limits the rate of messages."""
@@ -93,3 +99,41 @@ def _line(progress: Progress) -> str:
     if progress.left_s:
         parts.append(f"{console.human_seconds(progress.left_s)} left")
     return ", ".join(parts)
+
+
+class ProgressReporter:
+    """A journal listener that reports progress after each round, each evaluation, and each sum of an analysis."""
+
+    def __init__(self, journal: Journal, report: Callable[[Progress], None], virtual: VirtualTime | None) -> None:
+        self._journal, self._report, self._virtual = journal, report, virtual
+        self._started, self._before = time.perf_counter(), journal.state.committed_rounds
+        self._metrics: Mapping[str, float] = {}
+        self._evaluated: frozenset[str] = frozenset()
+
+    def __call__(self, record: Record) -> None:
+        """Handle one journal record."""
+        event, state = record.event, self._journal.state
+        if isinstance(event, events.SumRecorded) and not state.planned_rounds:
+            no_rounds: dict[str, Any] = {"round": 0, "rounds": 0, "metrics": {}, "rounds_per_s": 0.0}
+            now_s = self._virtual.now_s if self._virtual else None
+            self._report(
+                Progress(**no_rounds, simulated_s=now_s, data_warnings=state.data_warnings, sums=sums_done(state))
+            )
+        if not isinstance(event, events.RoundCommitted | events.Evaluated):
+            return
+        self._metrics = {**self._metrics, **event.metrics} if isinstance(event, events.Evaluated) else event.metrics
+        self._evaluated = self._evaluated.union(event.metrics) if isinstance(event, events.Evaluated) else frozenset()
+        done = self._journal.state.committed_rounds
+        created = self._journal.state.created
+        assert created
+        self._report(
+            Progress(
+                round=done,
+                rounds=created.rounds,
+                metrics=self._metrics,
+                rounds_per_s=(done - self._before) / (time.perf_counter() - self._started),
+                simulated_s=self._virtual.now_s if self._virtual else None,
+                evaluated=self._evaluated,
+                data_warnings=self._journal.state.data_warnings,
+            )
+        )

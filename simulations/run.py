@@ -7,39 +7,30 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import logging
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation.encoding import encoding_of
-from fl.errors import ConfigError, JournalError, TooFewSitesError
+from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
-from fl.journal import events
-from fl.journal.checkpoint import BlockAggregator
-from fl.journal.event_log import EVENTS, Journal, load_config, load_state, read
-from fl.journal.state import Record, RunState
+from fl.journal.event_log import EVENTS, Journal, load_config, load_state
+from fl.journal.state import RunState
 from fl.policy.owner_policy import OPEN
 from fl.projects.script import is_script
 from fl.queries.evaluation import SelfEvaluating
-from fl.report.summary import sums_done
 from fl.runfile import RunConfig, defaults
-from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
 from fl.runfile.population import PopulationConfig
 from fl.runfile.raw_tables import plain
 from fl.runfile.written import written_of
 from fl.system.gpu import nvml_check
 from fl.system.installation.extras import import_torch
 from fl.tasks.base import Site, Task
-from fl.tasks.interface.site import use_site
 from fl.tasks.interface.site_hooks import around_sites
-from fl.tasks.interface.trainer import Feature, features_of
 from fl.tasks.registry.naming import MEMORY
-from fl.tasks.trainer.selection import trainer_of
 from fl.tasks.user_code.outline import of_task
 from fl.worker.worker import Worker
 from fl.workflows.central_evaluation import centre_evaluation
@@ -56,13 +47,18 @@ from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
-from simulations.engine.task_errors import as_failed_round
 from simulations.engine.work import Executor, Model, SimulatedJob
 from simulations.engine.worker_spec import WorkerSpec, create_task
 from simulations.inputs import Inputs
+from simulations.journals import (
+    differs_only_in_rounds,
+    open_journal,
+    report_warnings,
+    resumes_at_s,
+)
 from simulations.outcome import SimulatedRun
-from simulations.progress_line import Progress
-from simulations.scenario import Scenario, is_simulation, with_stored_keys
+from simulations.progress_line import Progress, ProgressReporter
+from simulations.scenario import Scenario, with_stored_keys
 from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
@@ -75,10 +71,8 @@ if TYPE_CHECKING:
     from fl.workflows.engine import BaseEngine
     from simulations.engine.ray.actors import Actors
 
-_log = logging.getLogger(__name__)
 
-MAX_IN_MEMORY_BYTES = 16 << 20
-"""If a round's updates total less than this, they are kept in memory and never written to disk."""
+_log = logging.getLogger(__name__)
 
 SHARED_ITERATOR = (
     "simulated sites share the iterator {}, unlike deployed ones; if training depends on it, use site.state"
@@ -206,15 +200,15 @@ def _run(
     if not (isinstance(site_task.task, SelfEvaluating) or is_script(config.task["name"])):
         import_torch()  # slow, so only after the scenario has been validated
     aggregator = create_aggregator(config.strategy, search_path)
-    _check_trainer(config, site_task.task, aggregator)
-    _check_personalisation(config, site_task.task, world)
+    checks.check_trainer(config, site_task.task, aggregator)
+    checks.check_personalisation(config, site_task.task, world)
     worker_type = _worker_type(config)
     is_batched = False
     if config.privacy and (config.kind.has_rounds or config.kind.is_query):
         from simulations.privacy import private_cohort
 
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
-        _check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
+        checks.check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
     checks.check_site_count(config, aggregator, site_names)
     if not (directory / EVENTS).exists():  # an interrupted run continues
         effects.check_strategy(config, own_task)
@@ -241,13 +235,13 @@ def _run(
             warnings += more_rounds.extend(
                 directory, config, inputs, length_attribute=attribute, is_timed=world.is_timed
             )
-        virtual = VirtualTime(_resumes_at_s(directory)) if world.is_timed else None
-        journal = stack.enter_context(_open(directory, config, virtual, own_task))
+        virtual = VirtualTime(resumes_at_s(directory)) if world.is_timed else None
+        journal = stack.enter_context(open_journal(directory, config, virtual, own_task))
         config = with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
-        _warn(journal, inputs, warnings)
+        report_warnings(journal, inputs, warnings)
         stack.enter_context(isolation.kept_in(directory))
         if journal.state.status != "completed":
-            first_site = site_task.spec.pooled[0] if site_task.spec.pooled else _first_site(world)
+            first_site = site_task.spec.pooled[0] if site_task.spec.pooled else checks.first_site_of(world)
             inputs.reading.share_caches(own_task, first_site)
             if ":" in config.task["name"]:
                 stack.callback(inputs.record_added_files, directory, scenario, own_task)
@@ -340,52 +334,6 @@ def _build_world(
     pooled = task.members if isinstance(task, PooledTask) else ()
     spec = WorkerSpec(config, search_path, world.attackers, pooled=pooled)
     return world, _SiteTask(task, spec)
-
-
-def _first_site(world: SimulatedWorld) -> Site:
-    return world.population.site(world.population.names[0])
-
-
-def _check_trainer(config: RunConfig, task: Task, aggregator: BlockAggregator) -> None:
-    """Refuse a run that needs a feature which the task's trainer lacks, also if only a later round does."""
-    trainer = trainer_of(task)
-    trainer.require(*features_of(config.training))
-    if not config.kind.has_rounds:
-        return
-    if config.evaluation.centre_every:
-        trainer.require(Feature.CENTRAL_DATA)
-    if aggregator.site_options().get("proximal_mu", config.round.work == "equal_time"):
-        trainer.require(Feature.PROXIMAL_TERM)
-
-
-def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld) -> None:
-    """Build a personalised run's initial model, which fails if the method does not suit the task."""
-    if config.personalisation and config.kind.has_rounds:
-        from fl.tasks.personalisation.site import initial_arrays
-
-        with use_site(_first_site(world)):
-            initial_arrays(task, config.personalisation, config.run.seed)
-
-
-def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, is_batched: bool, noise: bool) -> None:
-    """Refuse a task that cannot train privately, and ``noise=False`` where each site adds its own noise."""
-    from fl.tasks.per_example.preflight import check_task, rehearse
-
-    assert config.privacy
-    if is_script(config.task["name"]):
-        with use_site(site := _first_site(world)):
-            trainer_of(task).private_names(site)
-    elif config.kind.has_rounds:
-        check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
-        is_custom_task = ":" in config.task["name"]
-        if is_custom_task:
-            with isolation.trial(task), as_failed_round(is_batched=is_batched):
-                rehearse(task, _first_site(world), config.privacy.protects)
-    if not (noise or is_batched):
-        raise ConfigError(
-            "the noise cannot be disabled, because this run needs individual site updates",
-            hint="try it with fedavg or fedavgm",
-        )
 
 
 def _watching_shared_files(
@@ -560,81 +508,6 @@ def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | Non
     return scenario.with_unset([*defaults.unset_keys(what.to_dict(), written), "engine.isolate_sites"], written)
 
 
-def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:
-    """Record or compare the inputs, and report all warnings. A completed journal is not changed."""
-    state = journal.state
-    if state.initialised or state.sums or state.measured:
-        warnings = [*warnings, *inputs.check_journal(journal.directory)]
-    else:
-        inputs.record(journal.directory)
-    if is_complete := state.status == "completed":
-        _log.warning("note: the run in %s is already complete; returning its stored result", journal.directory)
-    for warning in dict.fromkeys([*warnings, *state.warnings]):  # the engine does not repeat the stored ones
-        _log.warning("warning: %s", warning)
-    new = tuple(warning for warning in warnings if warning not in state.warnings)
-    if is_complete:
-        state.warnings += new
-    elif new:
-        journal.append(events.DataChecked(warnings=new))
-
-
-def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task: Task) -> Journal:
-    """Open the journal, creating it if it does not exist.
-
-    Raises:
-        JournalError: If it belongs to another run.
-    """
-    keep: dict[str, Any] = {
-        "clock": virtual.clock() if virtual else None,
-        "durable": False,
-        "held_limit_bytes": 0 if config.journal.keep_updates else MAX_IN_MEMORY_BYTES,
-    }
-    if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-        outline = of_task(task)
-        config = with_task_directions(config, outline)
-        config = with_resolved_overlap(config, outline)
-        # An empty table marks the journal of a run file as simulated.
-        return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
-    known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases
-    config = with_stored_keys(config, known)
-    if _run_identity(known) != _run_identity(config):
-        raise JournalError(f"{directory} is the journal of another run", hint="choose another directory")
-    return Journal(directory, **keep)
-
-
-def differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
-    """Whether a directory holds a simulation of this configuration with another number of rounds."""
-    if not (config.kind.has_rounds and (directory / EVENTS).exists() and is_simulation(directory)):
-        return False
-    known = RunConfig.from_dict(load_config(directory))
-    identity = _run_identity(with_stored_keys(config, known))
-    identity["run"]["rounds"] = known.run.rounds
-    return config.run.rounds != known.run.rounds and identity == _run_identity(known)
-
-
-def _run_identity(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that must not change on resume: of ``[engine]``, only ``isolate_sites``."""
-    tables = json.loads(json.dumps(config.to_dict()))
-    tables["isolate_sites"] = isolation.is_requested(config)
-    simulation = tables.get("simulation") or {}
-    return {**tables, "simulation": {key: simulation[key] for key in simulation if key != "engine"}}
-
-
-def _resumes_at_s(directory: Path) -> float:
-    """Return the simulated time at which to resume: the start of the interrupted request, or else the last event.
-
-    Outstanding replies then arrive at the same times as in an uninterrupted run.
-    """
-    if not (directory / EVENTS).exists():
-        return 0.0
-    records = read(directory)
-    rounds = RunState.of(records).rounds
-    last = rounds.get(max(rounds, default=0))
-    if last and (last.current is not None or (last.evaluation is not None and "sites" not in last.evaluated)):
-        records = [one for one in records if isinstance(one.event, events.RoundOpened | events.EvaluationOpened)]
-    return records[-1].clock_s if records else 0.0
-
-
 def create_keys(
     config: RunConfig, names: Sequence[str], stack: contextlib.ExitStack
 ) -> tuple[Credentials | None, Mapping[str, SecureSite]]:
@@ -652,41 +525,3 @@ def _without_deadlines(config: RunConfig) -> RunConfig:
     rounds = dataclasses.replace(config.round, deadline_s=NO_DEADLINE_S, linger_s=None)
     secagg = config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NO_DEADLINE_S)
     return dataclasses.replace(config, round=rounds, secagg=secagg)
-
-
-class ProgressReporter:
-    """A journal listener that reports progress after each round, each evaluation, and each sum of an analysis."""
-
-    def __init__(self, journal: Journal, report: Callable[[Progress], None], virtual: VirtualTime | None) -> None:
-        self._journal, self._report, self._virtual = journal, report, virtual
-        self._started, self._before = time.perf_counter(), journal.state.committed_rounds
-        self._metrics: Mapping[str, float] = {}
-        self._evaluated: frozenset[str] = frozenset()
-
-    def __call__(self, record: Record) -> None:
-        """Handle one journal record."""
-        event, state = record.event, self._journal.state
-        if isinstance(event, events.SumRecorded) and not state.planned_rounds:
-            no_rounds: dict[str, Any] = {"round": 0, "rounds": 0, "metrics": {}, "rounds_per_s": 0.0}
-            now_s = self._virtual.now_s if self._virtual else None
-            self._report(
-                Progress(**no_rounds, simulated_s=now_s, data_warnings=state.data_warnings, sums=sums_done(state))
-            )
-        if not isinstance(event, events.RoundCommitted | events.Evaluated):
-            return
-        self._metrics = {**self._metrics, **event.metrics} if isinstance(event, events.Evaluated) else event.metrics
-        self._evaluated = self._evaluated.union(event.metrics) if isinstance(event, events.Evaluated) else frozenset()
-        done = self._journal.state.committed_rounds
-        created = self._journal.state.created
-        assert created
-        self._report(
-            Progress(
-                round=done,
-                rounds=created.rounds,
-                metrics=self._metrics,
-                rounds_per_s=(done - self._before) / (time.perf_counter() - self._started),
-                simulated_s=self._virtual.now_s if self._virtual else None,
-                evaluated=self._evaluated,
-                data_warnings=self._journal.state.data_warnings,
-            )
-        )

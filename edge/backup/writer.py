@@ -21,8 +21,9 @@ from typing import BinaryIO
 
 from edge.backup import contents
 from edge.enrolment.first_policy import is_enrolled
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.egress import HEAD, log
+from edge.site_file import SiteFile
 from fl import __version__
 from fl.errors import BusyError, ConfigError, StorageError
 from fl.privacy.ledger import is_ledger_file, ledger_paths

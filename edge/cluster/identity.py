@@ -19,8 +19,9 @@ from typing import Any, Protocol
 import tomli_w
 
 from edge.cluster.owner_files import INITIAL_POLICY, link_policy
-from edge.home import Home, load_site, override
+from edge.home import Home
 from edge.owner.egress import head_position
+from edge.site_file import load_site, override
 from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.policy import loss

@@ -26,8 +26,9 @@ from edge.connection.certificate import credentials, ends_s, read_authorities
 from edge.connection.diagnosis import describe_error, diagnose
 from edge.connection.dial import options, target
 from edge.connection.striping import StripesFailedError, Striping
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.egress import ledger_guard
+from edge.site_file import SiteFile
 from edge.spool import revocation
 from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import keepalive, link_pb2, link_pb2_grpc, waits, windows

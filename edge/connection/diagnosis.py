@@ -20,7 +20,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from edge.connection import dial
-from edge.home import SiteFile, split_address
+from edge.site_file import SiteFile, split_address
 from fl.link.identity import GATEWAY_NAME
 from fl.secagg.encoding import printable
 from fl.system.formatting import format_utc, one_line

@@ -9,7 +9,7 @@ import stat
 import urllib.parse
 from typing import Any
 
-from edge.home import SiteFile, split_address
+from edge.site_file import SiteFile, split_address
 from fl.errors import ConfigError
 from fl.link import keepalive
 from fl.link.identity import GATEWAY_NAME, sni_names

@@ -11,7 +11,8 @@ from starlette.exceptions import HTTPException
 from edge.console import egress, guard, page, pages, sign_in, studies
 from edge.console.sessions import Sessions
 from edge.console.worker import Workers
-from edge.home import ConsoleSettings, Home
+from edge.home import Home
+from edge.site_file import ConsoleSettings
 from fl.web import layout
 from fl.web.answers import MemoryAnswers
 from fl.web.drafts import MemoryDrafts

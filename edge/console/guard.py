@@ -18,9 +18,9 @@ from starlette.requests import ClientDisconnect
 
 from edge.console import page, users, worker
 from edge.console.sessions import Session
-from edge.home import split_address
 from edge.owner.egress import lost_state
 from edge.shell import owner_command
+from edge.site_file import split_address
 from fl.errors import ConfigError, FLError, InputError
 from fl.system.network.loopback import is_loopback
 from fl.web.answers import MemoryAnswers

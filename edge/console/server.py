@@ -10,7 +10,8 @@ import time
 import uvicorn
 
 from edge.console import app, users
-from edge.home import ConsoleSettings, Home, split_address
+from edge.home import Home
+from edge.site_file import ConsoleSettings, split_address
 from fl.errors import ConfigError
 from fl.serving.connections import BoundedProtocol
 from fl.serving.credentials import Certificate

@@ -21,9 +21,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from edge.connection.certificate import ends_s, read_key
 from edge.enrolment import first_policy
 from edge.enrolment.join_client import JoinClient
-from edge.home import Home, load_site, override
+from edge.home import Home
 from edge.owner.egress import ledger_guard, lost_state
 from edge.shell import start_command
+from edge.site_file import load_site, override
 from fl.config import read_toml
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from fl.link import link_pb2

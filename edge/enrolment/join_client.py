@@ -10,7 +10,7 @@ import grpc
 
 from edge.connection import dial
 from edge.connection.diagnosis import diagnose
-from edge.home import SiteFile
+from edge.site_file import SiteFile
 from fl.errors import RefusedError, UnreachableError
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.certificates import private_pem

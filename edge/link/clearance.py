@@ -9,11 +9,12 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from edge.connection.tasks import cancel_all
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.egress import site_pause
 from edge.owner.egress.entries import record_withheld
 from edge.owner.permits import store
 from edge.owner.permits.withholding import Withheld
+from edge.site_file import SiteFile
 from edge.spool import stored_replies
 from edge.status import work_directories
 from fl import disclosure

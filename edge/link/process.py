@@ -21,7 +21,7 @@ from edge.connection.files import Files
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
 from edge.connection.tasks import cancel_all
-from edge.home import Home, split_address
+from edge.home import Home
 from edge.link import clearance, marks, trust, upkeep
 from edge.link.activity import ActivityReporter
 from edge.link.exchange import Exchange
@@ -33,6 +33,7 @@ from edge.link.superlink.endpoint import FORWARDED_HEADERS, Endpoint
 from edge.link.superlink.local import LOCAL, local_certificate
 from edge.serving.assignments import Assignments
 from edge.serving.controller import Controller
+from edge.site_file import split_address
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from edge.status import probe

@@ -18,7 +18,7 @@ from edge.connection import certificate
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.connection.schedule import midnight_s
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.link import upkeep
 from edge.link.site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.owner import approvals, closed_policy, datasets
@@ -26,6 +26,7 @@ from edge.owner.approvals import dataset_identity
 from edge.owner.datasets import mount_record
 from edge.owner.egress import ledger_guard, site_pause
 from edge.owner.egress.serving import ServingLog
+from edge.site_file import SiteFile
 from edge.spool import standby
 from edge.status import crashes, devices, isolation, pending_pod, refused_images
 from fl.errors import FLError

@@ -8,8 +8,9 @@ from typing import TypeVar
 
 import httpx
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.notify.events import digest
+from edge.site_file import SiteFile
 from edge.status import deliveries
 from fl.errors import ConfigError, FLError
 from fl.notify import email, site_settings, webhook

@@ -7,11 +7,12 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.notify import wording
 from edge.notify.destinations import Destination, destinations_of
 from edge.notify.events import SOURCES, Event
 from edge.notify.history import History
+from edge.site_file import SiteFile
 from edge.status import deliveries
 from fl.console import human_seconds
 from fl.errors import FLError

@@ -6,9 +6,9 @@ import datetime
 import secrets
 from collections.abc import Sequence
 
-from edge.home import SiteFile
 from edge.notify.events import Event, digest
 from edge.shell import owner_command
+from edge.site_file import SiteFile
 from fl.notify.messages import OwnerMessage
 from fl.notify.site_settings import Kind
 

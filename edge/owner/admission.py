@@ -13,13 +13,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import approvals, closed_policy, datasets
 from edge.owner.approvals import app_masks, dataset_identity, policy_gaps
 from edge.owner.approvals.gate import Approval
 from edge.owner.datasets import Dataset
 from edge.owner.egress import ledger_guard, site_pause
 from edge.request import SiteRequest
+from edge.site_file import SiteFile
 from fl.causes import Cause
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask

@@ -16,7 +16,6 @@ original_threads = threads.limit_to_one()
 if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
-from edge.home import SiteFile  # noqa: E402
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
 from edge.runner.executors.warm.channel import Channel  # noqa: E402
 from edge.runner.executors.warm.executor import Executor  # noqa: E402
@@ -24,6 +23,7 @@ from edge.runner.executors.warm.place import Place  # noqa: E402
 from edge.runner.executors.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.executors.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
+from edge.site_file import SiteFile  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
 from fl.system.files import state_directory  # noqa: E402

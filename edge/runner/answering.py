@@ -8,7 +8,7 @@ import functools
 from collections.abc import Callable
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.egress import site_pause
 from edge.runner import reply_texts, task_storage
 from edge.runner.egress_record import EgressRecord
@@ -32,6 +32,7 @@ from edge.runner.task_permit import TaskPermit
 from edge.runner.task_storage import TaskStorage
 from edge.runner.task_timer import TaskTimer
 from edge.runner.withdrawal import Watch, WithdrawnError
+from edge.site_file import SiteFile
 from edge.spool import datagrams, stored_replies
 from fl import disclosure
 from fl.causes import Reason

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.config.bounds import Positive, PositiveInt, Range, check_bounds
 from fl.system.processes.supervision import python
 

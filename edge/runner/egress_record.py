@@ -6,7 +6,7 @@ import contextlib
 import json
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import egress
 from edge.owner.egress import withheld
 from edge.owner.egress.entries import record_withheld
@@ -15,6 +15,7 @@ from edge.runner import reply_texts
 from edge.runner.task import clientapp
 from edge.runner.task_permit import TaskPermit
 from edge.runner.withdrawal import WithdrawnError
+from edge.site_file import SiteFile
 from fl import disclosure
 from fl.causes import Reason
 from fl.errors import FLError

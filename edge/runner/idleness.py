@@ -6,8 +6,9 @@ import math
 import signal
 import time
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.runner.config import MESSAGE_LIFE_S
+from edge.site_file import SiteFile
 from edge.spool import standby
 from edge.spool.inbox import Inbox
 from fl.config import read_toml

@@ -13,11 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from edge import supernode
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.task import clientapp
 from edge.runner.task.clientapp import AppError
 from edge.runner.task.outcome import MessageCancelledError
+from edge.site_file import SiteFile
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
 from fl.causes import Reason

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import datasets
 from edge.owner.admission import PRIVATE_WORK, Admission, admit
 from edge.owner.approvals.gate import scope_of
@@ -30,6 +30,7 @@ from edge.runner.state import run_secrets
 from edge.runner.task import clientapp
 from edge.runner.task.clientapp import App
 from edge.runner.task.grant import Grant
+from edge.site_file import SiteFile
 from edge.spool import studies
 from edge.status.usage import Usage
 from fl.errors import FLError, RefusedError, StorageError

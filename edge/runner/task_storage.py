@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.approvals import sent_base
 from edge.request import SiteRequest
 from edge.runner.state import site_state
@@ -21,6 +21,7 @@ from edge.runner.task import clientapp
 from edge.runner.task.run_step import RunStep
 from edge.runner.task.task_state import TaskState
 from edge.runner.task_permit import TaskPermit
+from edge.site_file import SiteFile
 from edge.spool import stored_replies
 from edge.status import work_directories
 from fl.flower.wire import messages

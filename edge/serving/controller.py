@@ -19,12 +19,13 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.serving import overview, storage
 from edge.serving.model import Model
 from edge.serving.overview import FeatureOverview, ModelOverview, Overview
 from edge.serving.rollout import FINAL_STATES, Installed, Reason, Rollout
 from edge.serving.servers import Poll, Servers
+from edge.site_file import SiteFile
 from edge.spool import standby
 from fl.config import names, to_dict
 from fl.errors import FLError, RefusedError, StorageError

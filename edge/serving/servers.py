@@ -10,7 +10,8 @@ import socket
 import time
 from collections.abc import Callable
 
-from edge.home import Home, ServingSettings, SiteFile, split_address
+from edge.home import Home
+from edge.site_file import ServingSettings, SiteFile, split_address
 from fl.config import load
 from fl.errors import ConfigError
 from fl.serving import status

@@ -14,10 +14,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from edge.home import Home, SiteFile, split_address
+from edge.home import Home
 from edge.owner.egress import lost_state
 from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
+from edge.site_file import SiteFile, split_address
 from fl.config import to_dict
 from fl.errors import ConfigError, FLError, ProcessError, StorageError
 from fl.policy.reloading import PolicyFile

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from edge import supernode, upgrade
 from edge.enrolment import first_policy
-from edge.home import PRIVATE_LOG, TASKS_LOG, Home, SiteFile
+from edge.home import PRIVATE_LOG, TASKS_LOG, Home
 from edge.link.superlink.local import local_certificate
 from edge.reports import policy_report
 from edge.runner.config import command
@@ -28,6 +28,7 @@ from edge.site import site_log
 from edge.site.data_watch import DataWatch
 from edge.site.standby import Standby
 from edge.site.temporary import temporary_directory
+from edge.site_file import SiteFile
 from edge.spool import revocation
 from edge.status.crashes import CrashLog
 from fl.errors import ConfigError

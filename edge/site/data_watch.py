@@ -12,10 +12,11 @@ import threading
 import time
 from collections.abc import Callable
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import datasets
 from edge.owner.datasets import data_mounts, mount_record
 from edge.owner.datasets.mount_record import MountRecord
+from edge.site_file import SiteFile
 from edge.status import conformance
 from fl.errors import FLError, ProcessError
 from fl.system.handles import Closing

@@ -9,7 +9,8 @@ import json
 import os
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.errors import FLError
 from fl.system.files import write_atomic
 from fl.system.formatting import one_line

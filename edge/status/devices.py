@@ -12,7 +12,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.config import load, to_dict
 from fl.errors import FLError
 from fl.system.files import write_atomic

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from edge.spool import datagrams
 
 MARKER = "tasks-not-isolated"

@@ -6,7 +6,8 @@ import contextlib
 import json
 from collections.abc import Mapping
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from edge.spool import datagrams
 from fl.errors import StorageError
 from fl.system.files import write_atomic

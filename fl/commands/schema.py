@@ -137,7 +137,7 @@ KINDS: Mapping[str, tuple[str, Callable[[], Schema]]] = {
     "server": ("server.toml", _server),
     "site": (
         "site.toml",
-        lambda: _table("edge.home:SiteFile", {"notify": _table("fl.notify.site_settings:NotifySettings")}),
+        lambda: _table("edge.site_file:SiteFile", {"notify": _table("fl.notify.site_settings:NotifySettings")}),
     ),
     "policy": ("policy.toml", _policy),
     "datasets": ("datasets.toml", _datasets),

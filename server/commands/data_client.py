@@ -22,7 +22,8 @@ from fl.system.files import write_atomic
 from server import journals
 from server.commands.base_upload import with_uploaded_base
 from server.commands.query_result import print_notes, print_statistics, print_table, print_warnings
-from server.commands.run.run_client import as_plain, given, last_state, task_code
+from server.commands.run.run_client import as_plain, last_state
+from server.commands.run.run_submission import given, task_code
 from server.gates.queries import QUERY_PRIORITY, as_query
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ make changes through the same ``Actions``. Styles and charts come from the HTML 
 
 from __future__ import annotations
 
-from fastapi import FastAPI
+from typing import TYPE_CHECKING
 
 from server.web import (
     admin,
@@ -22,6 +22,9 @@ from server.web import (
     runs,
     sign_in,
 )
+
+if TYPE_CHECKING:
+    from fastapi import FastAPI
 
 
 def install(app: FastAPI) -> None:

@@ -32,9 +32,10 @@ from simulations.commands.options import scenario_names
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.engine.ray.connection import RayOptions, ray_output
 from simulations.engine.task_errors import SiteError, one_line_errors
+from simulations.journals import differs_only_in_rounds
 from simulations.outcome import ExpectationError, Outcome
 from simulations.progress import show_progress, without_site_warnings
-from simulations.run import differs_only_in_rounds, simulate
+from simulations.run import simulate
 from simulations.scenario import Scenario, is_simulation
 
 

@@ -13,9 +13,9 @@ import yaml
 
 from edge.fleet.bundle_file import BundleSource
 from edge.fleet.config import Fleet, merged
-from edge.home import SiteFile
 from edge.owner.datasets import from_table
 from edge.runner.executors.pods.config import PodConfig
+from edge.site_file import SiteFile
 from fl.config import load
 from fl.policy.loader import Policy
 from fl.runfile import options

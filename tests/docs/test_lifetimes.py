@@ -10,11 +10,11 @@ from edge.console import certificate
 from edge.fleet import doctor, pins
 from edge.fleet.deploys import renewal
 from edge.fleet.operations import helm
-from edge.home import SiteFile
 from edge.link import upkeep
 from edge.owner.approvals import store as approvals
 from edge.runner.state import app_state_store, site_state
 from edge.runner.task import clientapp
+from edge.site_file import SiteFile
 from edge.spool import inbox, stored_replies, studies
 from edge.status import work_directories
 from fl.journal import run_log

@@ -15,8 +15,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from fastapi.routing import iter_route_contexts
 
 from edge import supernode
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.site import prepare
+from edge.site_file import SiteFile
 from fl.flower.wire import access, bundles
 from fl.system.network import ports
 from fl.system.processes.supervision import Group

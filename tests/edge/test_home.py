@@ -1,6 +1,7 @@
 import pytest
 
-from edge.home import Home, split_address
+from edge.home import Home
+from edge.site_file import split_address
 from fl.errors import ConfigError
 from tests.support.errors import raises_error
 

@@ -1,7 +1,8 @@
 import pytest
 
 from edge import supernode
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.flower.node import site_of

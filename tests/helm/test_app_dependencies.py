@@ -7,8 +7,8 @@ import pytest
 
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
-from edge.home import SiteFile
 from edge.runner.executors.pods.config import PodConfig
+from edge.site_file import SiteFile
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError

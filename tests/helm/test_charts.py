@@ -10,8 +10,8 @@ import pytest
 import yaml
 from kubernetes_validate import utils
 
-from edge.home import SiteFile
 from edge.runner.executors.pods.config import PodConfig
+from edge.site_file import SiteFile
 from fl.config import load
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig

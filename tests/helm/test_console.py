@@ -7,8 +7,8 @@ import yaml
 
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import chart_values
-from edge.home import SiteFile
 from edge.shell import owner_command
+from edge.site_file import SiteFile
 from fl.config import load
 from fl.notify import site_settings
 from tests.helm.test_platforms import config_file, egress, notes, render

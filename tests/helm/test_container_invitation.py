@@ -12,7 +12,7 @@ import pytest
 import yaml
 from kubernetes.utils import parse_quantity
 
-from edge.home import SiteFile
+from edge.site_file import SiteFile
 from fl.config import load
 from fl.system.gpu import assigned_gpu
 from tests.helm.test_invitation import DIGEST, centre, here, invite, new_centre  # noqa: F401

@@ -7,7 +7,8 @@ import pytest
 import yaml
 
 from edge.cluster import owner_files
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.config import load
 from fl.errors import ConfigError
 from fl.policy.loader import Policy

@@ -66,7 +66,7 @@ def test_a_cohorts_updates_are_either_all_in_memory_or_all_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, is_on_disk: bool
 ) -> None:
     layout = Layout.of(parameters.get(registry.create("digits", {"network": "mlp"}).model()))
-    monkeypatch.setattr("simulations.run.MAX_IN_MEMORY_BYTES", room * layout.size_bytes)
+    monkeypatch.setattr("simulations.journals.MAX_IN_MEMORY_BYTES", room * layout.size_bytes)
     simulate(Scenario.from_dict({**SCENARIO, "run": {"rounds": 1}, "round": {"cohort": 6}}), tmp_path / "run")
     landed = events_of(tmp_path / "run", events.UpdateLanded)
     assert [bool(event.digest) for event in landed if isinstance(event, events.UpdateLanded)] == [is_on_disk] * 6

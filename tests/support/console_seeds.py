@@ -11,9 +11,10 @@ from pathlib import Path
 from fastapi import FastAPI
 
 from edge.console import app
-from edge.home import ConsoleSettings, Home
+from edge.home import Home
 from edge.owner import admission, egress
 from edge.owner.approvals import store
+from edge.site_file import ConsoleSettings
 from edge.spool import studies
 from fl.errors import NotNowError
 from fl.policy.loader import Policy

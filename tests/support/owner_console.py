@@ -11,7 +11,7 @@ import httpx
 
 from edge.console import users
 from edge.console.server import Console
-from edge.home import ConsoleSettings
+from edge.site_file import ConsoleSettings
 from fl.system.network.ports import free_port
 
 

@@ -7,9 +7,10 @@ import os
 import time
 from types import SimpleNamespace
 
-from edge.home import Home, ServingSettings, SiteFile
+from edge.home import Home
 from edge.serving import owner
 from edge.serving.controller import Controller
+from edge.site_file import ServingSettings, SiteFile
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
 from fl.serving.release import Limits, Release

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 from typing import Literal
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.approvals import policy_gaps, store
 from edge.request import asked_by
+from edge.site_file import SiteFile
 from fl.policy.loader import Policy
 from fl.system.confinement import centre_confinement, task_confinement
 

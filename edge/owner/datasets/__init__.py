@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.datasets import data_mounts
 from edge.owner.datasets.dataset_paths import path_problem
+from edge.site_file import SiteFile
 from fl import config
 from fl.config import located, names
 from fl.config.lines import check_line

@@ -13,9 +13,10 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner.datasets import mount_record
 from edge.owner.datasets.hints import how_to_protect, how_to_reach
+from edge.site_file import SiteFile
 from fl.config.names import printable
 from fl.errors import NotNowError, RefusedError
 from fl.system.machine import mounts

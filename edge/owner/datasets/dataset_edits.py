@@ -18,11 +18,12 @@ from typing import Any
 import tomli_w
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import datasets, owner_files
 from edge.owner.datasets import Dataset, data_mounts, removals
 from edge.owner.datasets.dataset_paths import overlap, path_problem, real_path
 from edge.owner.datasets.hints import how_to_reach
+from edge.site_file import SiteFile
 from fl.config import load, read_toml, unknown
 from fl.config.names import printable
 from fl.config.toml import read_text

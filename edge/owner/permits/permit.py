@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import time
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.owner import admission, datasets
 from edge.owner.datasets import Dataset
 from edge.owner.datasets.dataset_paths import path_problem
 from edge.owner.egress import site_pause
 from edge.owner.permits import task_limits
 from edge.request import SiteRequest
+from edge.site_file import SiteFile
 from fl.data.access import DataAccess
 from fl.errors import FLError, InputError, NotNowError, RefusedError
 from fl.policy import reloading

@@ -7,8 +7,8 @@ import dataclasses
 import functools
 from collections.abc import Mapping
 
-from edge.home import SiteFile
 from edge.request import SiteRequest
+from edge.site_file import SiteFile
 from fl.errors import ConfigError
 from fl.flower import app_settings, signing
 from fl.flower.node import STAGE_RECORD

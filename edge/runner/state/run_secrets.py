@@ -12,7 +12,8 @@ import os
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from edge.home import Home, SiteFile
+from edge.home import Home
+from edge.site_file import SiteFile
 from fl.system.files import write_atomic
 from fl.system.files.file_errors import reading
 from fl.system.standalone.fedfleet_generators import subkey

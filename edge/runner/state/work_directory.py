@@ -6,12 +6,13 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from edge.home import Home, SiteFile
+from edge.home import Home
 from edge.request import SiteRequest
 from edge.runner.executors.warm.disk_watch import DiskWatch, used_bytes
 from edge.runner.executors.warm.limits import MIB
 from edge.runner.executors.warm.place import remove
 from edge.runner.withdrawal import WithdrawnError
+from edge.site_file import SiteFile
 from edge.status import work_directories
 from fl.errors import RefusedError
 from fl.protocol.study import DEFAULT_DATASET

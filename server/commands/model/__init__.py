@@ -60,7 +60,8 @@ def list_models(
 ) -> None:
     """List models, newest first."""
     from fl.secagg.roster import iso
-    from server.commands.run.run_client import as_plain, given
+    from server.commands.run.run_client import as_plain
+    from server.commands.run.run_submission import given
 
     with centre.client() as client:
         if site or dataset:

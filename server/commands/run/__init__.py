@@ -104,7 +104,7 @@ def start(
     from fl.runfile import RunConfig, raw_tables
     from server import journals
     from server.commands import settings
-    from server.commands.run import run_client
+    from server.commands.run import run_client, run_submission
 
     # Validate before connecting.
     config = None
@@ -121,13 +121,13 @@ def start(
         fields = {"project": project, "priority": priority, "tags": tags, "note": note}
         if app_directory:  # a run file's configuration already has both
             fields |= {"dataset": dataset, "purpose": purpose}
-        submission = run_client.submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
+        submission = run_submission.submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
         if app_directory is not None:
-            name = run_client.start_app(client, app_directory, options, submission=submission)
+            name = run_submission.start_app(client, app_directory, options, submission=submission)
         else:
             assert file is not None
             assert config is not None
-            name = run_client.start(client, file, config, submission=submission)
+            name = run_submission.start(client, file, config, submission=submission)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
 
 

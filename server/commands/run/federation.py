@@ -26,7 +26,7 @@ from server import journals
 from server.client import Client
 from server.commands import connect as discovery
 from server.commands import query_result, settings
-from server.commands.run import activity, run_client
+from server.commands.run import activity, run_client, run_submission
 from server.settings.submission import Submission
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ class Federation(Client):
         fields = cast("AppFields", dict(submission))
         if idempotency_key is not None:
             fields["idempotency_key"] = idempotency_key
-        name = run_client.start(self, file, config, submission=fields)
+        name = run_submission.start(self, file, config, submission=fields)
         code = file.resolve().parent if ":" in config.task["name"] else None
         return DeployedRun(self, name, code=code, _printed=printed)
 

@@ -52,11 +52,11 @@ def forecast(
             f"{file} is a directory, and a Flower app cannot be forecast", hint="fl run forecast run.toml"
         )
     from server import journals
-    from server.commands.run import run_client
+    from server.commands.run import run_client, run_submission
 
     config = journals.read_run_file(file, for_centre=True, is_local=centre.is_local_federation, overrides=overrides)
     tables = journals.with_study(config, dataset, None).to_dict()
-    labels, start_s = run_client.parse_labels(sites or []), run_client.parse_start_time(at) if at else 0.0
+    labels, start_s = run_submission.parse_labels(sites or []), run_submission.parse_start_time(at) if at else 0.0
     with centre.client() as client:
         found = client.forecast(config=tables, project=project or "", sites=labels, start_s=start_s)
     print_result(run_client.as_plain(found), lambda: _print_forecast(found), as_json=as_json)

@@ -13,7 +13,8 @@ from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
 from fl.report import formatting
 from server.commands.run import run_tables
-from server.commands.run.run_client import as_plain, flower_run_id, given, journal_fields
+from server.commands.run.run_client import as_plain, flower_run_id, journal_fields
+from server.commands.run.run_submission import given
 from server.views.run import run_metrics
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ import re
 import pytest
 
 from edge.console import app, sessions, users
-from edge.home import ConsoleSettings
 from edge.owner.approvals import store
+from edge.site_file import ConsoleSettings
 from fl import cli
 from fl.errors import ConfigError, StorageError
 from tests.support.approvals import a_home

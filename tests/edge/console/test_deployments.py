@@ -10,10 +10,10 @@ import pytest
 import tomli_w
 
 from edge.console import users
-from edge.home import ConsoleSettings
 from edge.notify import events, wording
 from edge.notify.notifier import Notifier
 from edge.owner.approvals import store
+from edge.site_file import ConsoleSettings
 from fl.system.network.ports import free_port
 from tests.support import console_seeds as seeds
 from tests.support.browser import Watched, launched

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from edge.fleet.config import Fleet
-from edge.home import SiteFile
+from edge.site_file import SiteFile
 from fl.config import keys_of, load, unknown
 from fl.config.key_matching import SYNONYMS
 from fl.config.spelling import british

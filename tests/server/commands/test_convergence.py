@@ -16,11 +16,12 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import update
 
-from edge.home import Home, ServingSettings, SiteFile
+from edge.home import Home
 from edge.serving import assignments, owner
 from edge.serving.controller import Controller
 from edge.serving.overview import read as read_overview
 from edge.serving.servers import Poll
+from edge.site_file import ServingSettings, SiteFile
 from fl.errors import FLError
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy

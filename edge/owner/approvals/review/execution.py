@@ -6,10 +6,10 @@ import contextlib
 import shlex
 from collections.abc import Iterator, Mapping
 
-from edge.home import SiteFile
 from edge.owner.approvals import isolation
 from edge.owner.approvals.quoting import quote
 from edge.owner.approvals.review.model import Listing, Section, Statement, warning
+from edge.site_file import SiteFile
 from fl.errors import ConfigError
 from fl.flower import app_settings, signing
 from fl.policy.loader import Policy

@@ -46,7 +46,7 @@ def sweep(
     or were stopped, and to add new variants. If a run fails, the others continue and the command exits with status 1.
     """
     from fl.runfile import raw_tables, sweep
-    from server.commands.run import run_client
+    from server.commands.run import run_submission
     from server.commands.run.sweep import execution, plan
 
     chosen_seeds = None if seeds is None else sweep.parse_seeds(seeds)
@@ -62,7 +62,7 @@ def sweep(
         return
     if not yes and any(variant.config.privacy and variant.name not in record.runs for variant in variants):
         execution.confirm()
-    submission = run_client.submission(sites=sites or [], at=None, project=project)
+    submission = run_submission.submission(sites=sites or [], at=None, project=project)
     with centre.client() as client:
         execution.submit(client, record, variants, file, submission)
         if not follow:

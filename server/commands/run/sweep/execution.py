@@ -25,7 +25,7 @@ from fl.system.files import write_atomic
 from fl.system.files.file_errors import reading, writing
 from fl.system.text import counted
 from server.commands import weights
-from server.commands.run import first_round, run_client
+from server.commands.run import first_round, run_client, run_submission
 from server.commands.run.sweep import plan
 from server.commands.run.sweep.plan import Variant
 
@@ -120,7 +120,7 @@ def submit(client: Client, record: Record, variants: Sequence[Variant], file: Pa
                 console.say(f"{variant.name}: run {submitted.run} is resumed")
             continue
         config = plan.with_fixed_cohort(variant.config, record.cohort)
-        fields: dict[str, Any] = {**submission, **run_client.task_code(client, config, directory)}
+        fields: dict[str, Any] = {**submission, **run_submission.task_code(client, config, directory)}
         fields["tags"] = [record.id]
         fields["note"] = variant.name
         fields["idempotency_key"] = f"{record.id}-{hashlib.sha256(variant.name.encode()).hexdigest()[:16]}"

@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 from flwr.common.secure_aggregation.secaggplus_constants import Stage
 
-from edge.home import SiteFile
 from edge.runner.executors import reuse
 from edge.runner.task.run_step import _KEY_STAGES, RunStep
+from edge.site_file import SiteFile
 from fl.errors import ConfigError
 from fl.flower.records import RunFileJob
 from fl.flower.wire import bundles
