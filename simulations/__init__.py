@@ -1,4 +1,8 @@
-"""Simulate federations on one machine, with the same tasks, strategies, round engine and journal as a deployment."""
+"""Simulate federations on one machine, with the same tasks, strategies, round engine and journal as a deployment.
+
+Start at ``run``, which takes a ``scenario``; ``app`` runs a Flower app instead. ``world`` decides what happens to the
+sites, and ``engine`` how their training is computed. ``sweep``, ``baselines`` and ``report`` work on many runs.
+"""
 
 from fl.system import user_packages
 from fl.system.gpu import nvml_check

@@ -50,12 +50,7 @@ from simulations.engine.site_stores import SiteStores
 from simulations.engine.work import Executor, Model, SimulatedJob
 from simulations.engine.worker_spec import WorkerSpec, create_task
 from simulations.inputs import Inputs
-from simulations.journals import (
-    differs_only_in_rounds,
-    open_journal,
-    report_warnings,
-    resumes_at_s,
-)
+from simulations.journals import differs_only_in_rounds, open_journal, report_warnings, resumes_at_s
 from simulations.outcome import SimulatedRun
 from simulations.progress_line import Progress, ProgressReporter
 from simulations.scenario import Scenario, with_stored_keys

@@ -1,4 +1,7 @@
-"""Registers the ``fl site`` commands of a site's owner. Each command module imports its dependencies lazily."""
+"""The ``fl site`` commands of a site's owner: options and output, with one module for each subject.
+
+They are registered here; start at ``site_commands``. Each imports the code that does the work inside its functions.
+"""
 
 from __future__ import annotations
 

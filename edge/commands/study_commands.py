@@ -97,9 +97,8 @@ def show(
     ] = None,
 ) -> None:
     """Show a study, with the people it sets apart and its custom code."""
-    from edge.owner.approvals import review as review_module
     from edge.owner.approvals import store
-    from edge.owner.approvals.review import page, terminal
+    from edge.owner.approvals.review import assembly, page, terminal
     from edge.owner.approvals.summary import headline
     from edge.runner.wheelhouse import requirements_review
     from fl.system.files import write_atomic
@@ -108,7 +107,7 @@ def show(
     if out and (out.suffix.lower() not in (".html", ".htm") or out.is_dir() or not out.parent.is_dir()):
         raise ConfigError(f"--out is {out}, must be an .html file in an existing directory", hint="--out review.html")
     entry = _only_undecided(site, policy) if study is None else store.find(site, study)
-    review = review_module.build(site, policy, entry, requirements=requirements_review.review(site, entry))
+    review = assembly.build(site, policy, entry, requirements=requirements_review.review(site, entry))
     facts = review.summary
     store.write_shown(site, entry.scope, review.coverage)
     if out:

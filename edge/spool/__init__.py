@@ -1,1 +1,1 @@
-"""The files and notifications that a site's link and runner exchange."""
+"""The files and notifications that a site's processes exchange. Start at ``inbox``, with the requests and replies."""

@@ -1,7 +1,7 @@
 """The directory in which a site keeps its last slow replies, for runs that resume after a restart of the centre.
 
 ``kept-replies/<Flower run id>.<message type>/`` holds one reply. The runner writes and reuses it
-(``edge.runner.state.stored_reply`` and ``_stored_update``). The link deletes it when its run has ended, or after
+(``edge.runner.state.stored_reply`` and ``stored_update``). The link deletes it when its run has ended, or after
 ``RETAINED_S``.
 """
 

@@ -1,8 +1,8 @@
 """Operator actions: every state change requested through the API, the dashboard or a command.
 
-There is one module per subject, and all share one ``ActionContext``. Each action writes its audit log entry in the same
-transaction as the change. The caller checks the user's role (``server.api.auth``); the paths and code that a run file
-names are authorised here (``authorisation``).
+There is one module per subject, such as ``runs``, and all share one ``ActionContext``; start at ``context``. Each
+action writes its audit log entry in the same transaction as the change. The caller checks the user's role
+(``server.api.auth``); the paths and code that a run file names are authorised here (``authorisation``).
 """
 
 from __future__ import annotations

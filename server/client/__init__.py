@@ -1,4 +1,8 @@
-"""Python client for the control plane's REST API."""
+"""Python client for the control plane's REST API.
+
+Start at ``client``. A new route's method goes in the module of its resource, such as ``runs``, and its keyword
+arguments in ``parameters``. ``connection`` is the HTTP layer.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -61,7 +61,7 @@ class Centre(NamedTuple):
         return connect.optional_client(**self._asdict())
 
     def site_admin(self, *, is_quiet: bool = False) -> AbstractContextManager["LocalSiteAdmin | RemoteSiteAdmin"]:
-        """Open the centre's registry and roster; see ``_site_admin.site_admin``."""
+        """Open the centre's registry and roster; see ``server.commands.access.site_admin``."""
         from server.commands.access.site_admin import site_admin
 
         return site_admin(**self._asdict(), is_quiet=is_quiet)

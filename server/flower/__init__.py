@@ -1,1 +1,1 @@
-"""The centre's use of Flower's SuperLink: packaging Flower apps and submitting runs through the Control API."""
+"""The centre's use of Flower's SuperLink: its certificates and leases, packaging apps, and submitting runs."""

@@ -1,4 +1,4 @@
-"""A whole federation on one computer, for trials and demonstrations."""
+"""A whole federation on one computer, for ``fl up`` and ``fl demo``. Start at ``federation``."""
 
 from server.local.federation import FederationConfig, LocalFederation, SiteStatus
 

@@ -1,1 +1,4 @@
-"""Federation membership: certificates, join tokens, enrolment, the roster, and Flower's list of nodes."""
+"""Federation membership: certificates, join tokens, enrolment, the roster, and Flower's list of nodes.
+
+Start at ``registrar``, the interface for the gateway and the commands. ``sites`` has each site's state and keys.
+"""

@@ -1,1 +1,5 @@
-"""The run scheduler: a fair-share queue, the run state machine, and the controller that starts and resumes runs."""
+"""Everything that moves a run from the queue to its end, and copies its results into the store.
+
+Start at ``states``, the state machine, and ``loop``, the controller that calls the other modules: ``queue`` picks the
+next run, ``submissions`` starts it, ``ingest`` reads its journal, and ``suspended_runs`` tracks those that wait.
+"""

@@ -13,7 +13,7 @@ Several times a second, ``tick`` does three things:
    resumes from the end of its journal.
 
 A run that waits for training windows or approvals returns to the queue, without a ServerApp (``suspended_runs``).
-After a restart, no run starts before its sites have had the time to reconnect (``_reconnection``).
+After a restart, no run starts before its sites have had the time to reconnect (``reconnection``).
 
 Run files and Flower apps differ only in how they are submitted (``submissions``). ``flower_apps`` tracks the apps that
 have no journal. The same loop advances the rollouts of model releases (``rollouts``), and calls the pipeline

@@ -1,6 +1,7 @@
 """The centre's database, SQLite or PostgreSQL: sites and their credentials, runs, models, users and the audit log.
 
-``tables`` defines the schema, ``database`` opens the store, and ``migrations`` upgrades what a centre has stored.
+Start at ``tables``, the schema. ``database`` opens the store, and ``migrations`` upgrades what a centre has stored. The
+other modules maintain tables for several packages. A query for display belongs in ``server.views``.
 """
 
 from typing import TYPE_CHECKING

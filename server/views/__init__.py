@@ -1,5 +1,6 @@
 """Read models for the API, dashboard, metrics and commands: frozen dataclasses, with one query module per subject.
 
+Start at ``run``, ``site`` or ``model``; ``health`` summarises them.
 Queries only read the store. Status texts and suggested commands are generated here, so that all interfaces agree.
 
 ``visible`` holds the projects that the user may see, or ``None`` for all. Runs of other projects appear not to exist.

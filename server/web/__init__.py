@@ -1,12 +1,13 @@
-"""The dashboard: server-rendered pages, with a small script for live updates.
+"""The dashboard: server-rendered pages, with a small script for live updates. ``install`` lists the modules of routes.
 
-Without JavaScript every page and button still works, but pages do not update. Pages read the same views as the API and
-make changes through the same ``Actions``. Styles and charts come from the HTML report (``fl.report``).
+Start at ``page`` and ``forms``, which the routes share. Without JavaScript every page and button still works, but pages
+do not update. Pages read the same views as the API and make changes through the same ``Actions``. Styles and charts
+come from the HTML report (``fl.report``).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from fastapi import FastAPI
 
 from server.web import (
     admin,
@@ -22,9 +23,6 @@ from server.web import (
     runs,
     sign_in,
 )
-
-if TYPE_CHECKING:
-    from fastapi import FastAPI
 
 
 def install(app: FastAPI) -> None:

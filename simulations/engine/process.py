@@ -95,7 +95,7 @@ class WorkerProcess:
 
 
 def _main(target: Target, pipe: Connection) -> None:
-    gc.freeze()  # for the reasons in ``_forks.fork``
+    gc.freeze()  # for the reasons in ``fl.system.machine.forks.fork``
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})

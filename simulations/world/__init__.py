@@ -1,1 +1,4 @@
-"""The simulated sites: their data, devices, faults and attacks, and the port that connects them to the engine."""
+"""The simulated sites: their devices, faults and attacks (``simulated``), and the ``port`` to the round engine.
+
+Their names and data come from ``fl.runfile.population``, because ``fl up`` starts the same sites.
+"""

@@ -1,4 +1,7 @@
-"""The ``fl fleet`` commands for rollouts: plan, apply, resume, pause, rollback, status and history."""
+"""The ``fl fleet`` commands. Those for rollouts are here: plan, apply, resume, pause, rollback, status and history.
+
+The others are in the ``*_commands`` modules. ``session`` is one command's context, and ``live`` shows its progress.
+"""
 
 from __future__ import annotations
 

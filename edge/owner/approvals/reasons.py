@@ -31,7 +31,7 @@ _BY_KIND = {
     "task": "It selects or recodes records in ways that the dataset does not declare.",
     "text": "The policy does not cover it: {}.",
 }
-"""By the start of a key of ``_gaps.items``. The field receives the rest of those keys."""
+"""By the start of a key of ``policy_gaps.items``. The field receives the rest of those keys."""
 
 
 def of_study(entry: Entry, policy: Policy, now_s: float) -> list[str]:

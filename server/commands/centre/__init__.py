@@ -1,1 +1,1 @@
-"""The ``fl server`` commands."""
+"""The ``fl server`` commands that set up, run, back up and restore a centre, and sign its roster."""

@@ -1,7 +1,7 @@
 """``fl run``: submit, follow, list, show, compare, export, pause, stop and resume runs.
 
-The commands call the control plane of ``fl up`` or ``fl server up``, locally or with ``--server``. Without a running
-control plane, ``list`` and ``show`` read the journals.
+The options are here, and ``run_submission`` and ``run_client`` implement most commands. They call the control plane,
+locally or with ``--server``. Without a running one, ``list`` and ``show`` read the journals (``offline``).
 """
 
 from __future__ import annotations
