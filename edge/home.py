@@ -129,7 +129,7 @@ class Home:
     secagg = _Entry("secagg")
     """Directory of secure aggregation state."""
     app_state = _Entry("app-state")
-    kept_replies = _Entry("kept-replies")
+    stored_replies = _Entry("kept-replies")
     """Directory of the stored state and replies of Flower apps."""
     bases = _Entry("bases")
     site_state = _Entry("site-state")

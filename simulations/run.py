@@ -234,7 +234,7 @@ def _run(
         journal = stack.enter_context(open_journal(directory, config, virtual, own_task))
         config = with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         report_warnings(journal, inputs, warnings)
-        stack.enter_context(isolation.kept_in(directory))
+        stack.enter_context(isolation.retained_in(directory))
         if journal.state.status != "completed":
             first_site = site_task.spec.pooled[0] if site_task.spec.pooled else checks.first_site_of(world)
             inputs.reading.share_caches(own_task, first_site)

@@ -49,7 +49,7 @@ class Plan:
     """The directory's files that are set aside first."""
     unused: list[str] = dataclasses.field(default_factory=list)
     """The backup's logs and ledgers that have another history than the directory's, and are set aside too."""
-    kept: list[str] = dataclasses.field(default_factory=list)
+    retained: list[str] = dataclasses.field(default_factory=list)
     """What stays although the backup has another version, in words."""
     known_rho: dict[str, float] = dataclasses.field(default_factory=dict)
     """The backup's total of each budget whose ledger does not contain it afterwards."""
@@ -138,7 +138,7 @@ class _Merger:
         for name, user in missing.items():
             if removed_at.get(user.name, "") >= user.added:
                 self._undecided.remove(name)
-                self.plan.kept.append(f"the removal of the console user {user.name}")
+                self.plan.retained.append(f"the removal of the console user {user.name}")
 
     def merge_rest(self) -> None:
         has_newer_identity = _has_newer_certificate(self._home, self._backup)
@@ -170,8 +170,8 @@ class _Merger:
         is_same = existing.is_file() and filecmp.cmp(existing, self._backup.path / name, shallow=False)
         if not os.path.lexists(existing) or (is_restored and not is_same):
             self._restore(name)
-        elif what and not is_same and what not in self.plan.kept:
-            self.plan.kept.append(what)
+        elif what and not is_same and what not in self.plan.retained:
+            self.plan.retained.append(what)
         self._undecided.discard(name)
 
     def _restore(self, name: str) -> None:
@@ -183,7 +183,7 @@ class _Merger:
 
     def _leave_unused(self, names: list[str], what: str) -> None:
         self.plan.unused += [name for name in names if name in self._undecided]
-        self.plan.kept.append(what)
+        self.plan.retained.append(what)
         self._undecided.difference_update(names)
 
     def _is_longer(self, name: str) -> bool:

@@ -172,14 +172,14 @@ def _apply(home: Home, say: Say) -> None:
         _move([name for name in plan.displaced if not os.path.lexists(aside / name)], home.path, aside)
         _move(plan.unused, backup.path, aside / "from-backup")
         _move(plan.restored, backup.path, home.path)
-        for directory in (home.outbox, home.permits, home.kept_replies):  # admitted by decisions that now wait
+        for directory in (home.outbox, home.permits, home.stored_replies):  # admitted by decisions that now wait
             shutil.rmtree(directory, ignore_errors=True)
         written = _written(json.loads((home.restoring / _FACTS).read_bytes())["at_s"])
         store.suspend_approvals(home)
         lost_state.record(home, f"this site was restored from a backup of {written}", known_rho=plan.known_rho)
         _discard_staged(home)
     say(f"restored the backup of {written} in {home.path}")
-    for what in plan.kept:
+    for what in plan.retained:
         say(f"kept {what}")
     if aside.exists():
         say(f"the files that were replaced or not used are in {aside}")

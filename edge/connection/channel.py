@@ -103,7 +103,7 @@ class Channel:
         """Version of the centre's roster."""
         self.releases_version = 0
         """Identifies the releases that are assigned to this site; 0 without any."""
-        self.kept_marks = ""
+        self.stored_marks = ""
         """The highest marks that the centre has of this site, as JSON; empty if the centre keeps none."""
         self.max_download_window_bytes: Callable[[], int] = lambda: windows.MAX_WINDOW_BYTES
         """Returns how far the gateway may send ahead of a download. The owner's traffic limits lower it."""
@@ -209,7 +209,7 @@ class Channel:
         self.message = reply.message
         self.roster_version = reply.roster_version
         self.releases_version = reply.releases_version
-        self.kept_marks = reply.ledger_marks
+        self.stored_marks = reply.ledger_marks
         self.renew_at_s = time.time() + max(0.0, reply.renew_after_s)
         self.refused = QUARANTINED if reply.state == "quarantined" else self.centre_problem
 

@@ -319,14 +319,16 @@ class Files:
 
         With ``reuses``, the download of ``newest`` overwrites one of them.
         """
-        kept = {*self._protected, newest.name}
-        found = [path for path in self.directory.iterdir() if FILE_DIGEST.match(path.name) and path.stem not in kept]
+        retained = {*self._protected, newest.name}
+        found = [
+            path for path in self.directory.iterdir() if FILE_DIGEST.match(path.name) and path.stem not in retained
+        ]
         complete = sorted(
             (path for path in found if FILE_DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
         )
         downloading = {f"{digest}.part" for digest in self._downloads}
         parts = [path for path in found if path not in complete and path.name not in downloading]
-        for path in (*complete[: max(0, len(complete) + len(kept) - max_cached)], *parts):
+        for path in (*complete[: max(0, len(complete) + len(retained) - max_cached)], *parts):
             if reuses and path in complete:
                 reuse(path, newest)
             path.unlink(missing_ok=True)

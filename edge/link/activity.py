@@ -43,7 +43,7 @@ RUNNER_START_S = 60.0
 REVIEW_EVERY_S = 3600.0
 """How often the stored replies are reviewed, because a site can miss the end of a run."""
 
-_Kept = stored_replies.Entry | work_directories.Entry
+_Retained = stored_replies.Entry | work_directories.Entry
 
 
 @dataclasses.dataclass(slots=True)
@@ -120,12 +120,12 @@ class ActivityReporter:
         now = time.monotonic()
         waiting_runs = await self._waiting_runs(now)
         states = self._states(now)
-        kept = self._replies_to_review(now)
+        retained = self._replies_to_review(now)
         quiet_runs = self._quiet_runs
         self._quiet_runs = {}
         questions = quiet_runs | waiting_runs
         connection = self._channel.connection
-        if not (states or kept or questions) or connection is None:
+        if not (states or retained or questions) or connection is None:
             return
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running
@@ -133,7 +133,7 @@ class ActivityReporter:
         news = connection.since_s, self._sampled_at, self._reviewed, self._running.waits_for, states
         if news == self._sent and not questions:
             return
-        report = self._encode(states, kept)
+        report = self._encode(states, retained)
         for run_id, name in questions.items():
             report.kept.add(run=name, run_id=run_id)
         async with self._channel.calling(TICK_S) as stub:
@@ -147,7 +147,7 @@ class ActivityReporter:
             await asyncio.to_thread(study_waits.note_ended, self._home, ended)
         for run_id in set(answer.unwanted) - ended:
             self._intake.cancel_orphans(run_id)
-        for entry in kept:
+        for entry in retained:
             outlasts_pause = isinstance(entry, work_directories.Entry) and entry.run_id in answer.resumable
             if entry.run_id in answer.unwanted and not outlasts_pause:
                 await asyncio.to_thread(entry.delete)
@@ -158,7 +158,7 @@ class ActivityReporter:
         self._waiting_runs_at = now
         return await asyncio.to_thread(study_waits.open_runs, self._home)
 
-    def _replies_to_review(self, now: float) -> list[_Kept]:
+    def _replies_to_review(self, now: float) -> list[_Retained]:
         # A site can miss the end of a run, and a work directory may hold records.
         directories = work_directories.entries(self._home)
         occasion = self._intake.interruptions, now // (study_waits.ASK_EVERY_S if directories else REVIEW_EVERY_S)
@@ -171,7 +171,7 @@ class ActivityReporter:
         named = [entry for entry in directories if entry.run not in ("", str(entry.run_id))]
         return [*stored_replies.entries(self._home), *named]
 
-    def _encode(self, states: Mapping[str, State], kept: list[_Kept]) -> link.ActivityReport:
+    def _encode(self, states: Mapping[str, State], retained: list[_Retained]) -> link.ActivityReport:
         report = link.ActivityReport()
         for message_id, state in states.items():
             request = report.requests.add(message_id=message_id, state=state)
@@ -181,7 +181,7 @@ class ActivityReporter:
                 request.tenths = self._sampled.tenths
         for run_id in self._intake.orphaned_runs():
             report.kept.add(run=stored_replies.run_name(self._home, run_id), run_id=run_id, is_running=True)
-        for entry in kept:
+        for entry in retained:
             report.kept.add(run=entry.run, run_id=entry.run_id)
         return report
 

@@ -165,5 +165,5 @@ class Exchange:
         else:
             self.intake.cancel(settlement.message_id)
         sent = self._sent_marks.pop(settlement.message_id, None)
-        if sent and settlement.outcome == link.Settlement.RECEIVED and self._channel.kept_marks:
-            self._channel.kept_marks = json.dumps(marks.highest(marks.parse(self._channel.kept_marks), sent))
+        if sent and settlement.outcome == link.Settlement.RECEIVED and self._channel.stored_marks:
+            self._channel.stored_marks = json.dumps(marks.highest(marks.parse(self._channel.stored_marks), sent))

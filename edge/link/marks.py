@@ -20,17 +20,17 @@ async def watch(channel: Channel) -> None:
     compared = None
     while True:
         await asyncio.sleep(standby.interval_s(channel.home, TICK_S))
-        both = channel.kept_marks, ledger_guard.marks_for_centre(channel.home)
+        both = channel.stored_marks, ledger_guard.marks_for_centre(channel.home)
         if both != compared:
             with contextlib.suppress(FLError):  # a full disk, which also stops all replies
-                await asyncio.to_thread(ledger_guard.compare_with_centre, channel.home, channel.kept_marks)
+                await asyncio.to_thread(ledger_guard.compare_with_centre, channel.home, channel.stored_marks)
                 compared = both
 
 
 async def report_last(channel: Channel, status: Status) -> None:
     """Send the marks of the last replies before the link stops, if the centre keeps marks and lacks these."""
-    kept = marks.parse(channel.kept_marks)
-    if not channel.kept_marks or marks.highest(kept, ledger_guard.marks_for_centre(channel.home)) == kept:
+    stored = marks.parse(channel.stored_marks)
+    if not channel.stored_marks or marks.highest(stored, ledger_guard.marks_for_centre(channel.home)) == stored:
         return
     with contextlib.suppress(FLError):
         async with channel.calling(LAST_REPORT_S) as stub:

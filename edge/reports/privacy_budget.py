@@ -55,7 +55,12 @@ class BudgetSummary:
 
 
 def budget_summary(home: Home, population: str = "", owner_policy: Policy | None = None) -> BudgetSummary:
-    """Read a population's budget. Raises the errors of ``edge.reports.privacy.facts``."""
+    """Read a population's budget.
+
+    Raises:
+        RefusedError: If the ledger is incomplete or damaged.
+        ConfigError: If the policy is invalid.
+    """
     owner_policy = owner_policy or Policy.from_file(home.policy)
     policy = owner_policy.privacy
     if owner_policy.secagg.privacy_required:

@@ -135,11 +135,11 @@ class ModelVolume:
         if path.parent.is_dir():
             write_atomic(path, text, sync=False)
 
-    def prune(self, alias: str, kept: Collection[int]) -> None:
+    def prune(self, alias: str, retained: Collection[int]) -> None:
         """Delete the versions that are neither kept nor published, and the leftovers of interrupted writes."""
         if (published := self.state(alias)) is None:
             return
-        numbers = {str(number) for number in (*kept, *(version.number for version in published.versions))}
+        numbers = {str(number) for number in (*retained, *(version.number for version in published.versions))}
         with contextlib.suppress(OSError):
             for path in list((self.root / alias).iterdir()):
                 if path.name.isdigit() and path.name not in numbers:

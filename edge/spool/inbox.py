@@ -190,14 +190,14 @@ class Inbox:
 
     def sweep(self) -> None:
         """Remove the runs, contexts and apps that have expired."""
-        for directory, kept_s in (
+        for directory, retained_s in (
             (self._runs, RUN_RETAINED_S),
             (self._contexts, RUN_RETAINED_S),
             (self._apps, APP_RETAINED_S),
         ):
             for path in _oldest_first(directory, ""):
                 with contextlib.suppress(OSError):
-                    if path.stat().st_mtime < time.time() - kept_s:
+                    if path.stat().st_mtime < time.time() - retained_s:
                         path.unlink()
 
 

@@ -19,12 +19,12 @@ from fl.errors import RefusedError
 
 RETAINED_S = 8 * 86_400.0
 """The longest time that a round can stay open."""
-MAX_KEPT = 8
+MAX_STORED = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Entry:
-    """One kept reply."""
+    """One stored reply."""
 
     path: Path
     run: str
@@ -40,7 +40,7 @@ class Entry:
 
 def path_of(home: Home, run_id: int, message_type: str) -> Path:
     """Return the directory of a reply."""
-    return home.kept_replies / f"{run_id}.{message_type}"
+    return home.stored_replies / f"{run_id}.{message_type}"
 
 
 def run_name(home: Home, run_id: int) -> str:
@@ -54,7 +54,7 @@ def run_name(home: Home, run_id: int) -> str:
 def entries(home: Home) -> list[Entry]:
     """Return the stored replies, newest first."""
     found = []
-    for path in home.kept_replies.glob("*.*"):
+    for path in home.stored_replies.glob("*.*"):
         with contextlib.suppress(OSError, ValueError):  # the other process has just deleted it
             run_id = int(path.stem)
             found.append(Entry(path, run_name(home, run_id), run_id, path.suffix[1:], path.stat().st_mtime))
@@ -62,7 +62,7 @@ def entries(home: Home) -> list[Entry]:
 
 
 def erase_run(home: Home, run: str) -> None:
-    """Delete all that is kept for a run, given its name."""
+    """Delete all that is stored for a run, given its name."""
     for entry in entries(home):
         if entry.run == run:
             entry.delete()
@@ -71,5 +71,5 @@ def erase_run(home: Home, run: str) -> None:
 def sweep(home: Home) -> None:
     """Delete the replies beyond the limits of age and number."""
     for position, entry in enumerate(entries(home)):
-        if position >= MAX_KEPT or entry.written_s < time.time() - RETAINED_S:
+        if position >= MAX_STORED or entry.written_s < time.time() - RETAINED_S:
             entry.delete()

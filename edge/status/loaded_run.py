@@ -1,4 +1,4 @@
-"""Which run holds a GPU between requests, and whose process is not kept. The runner records it for the owner."""
+"""Which run holds a GPU between requests, and whose process did not stay loaded. The runner records it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FILE = "runner/kept.json"
 
 
 def write(home: Home, gpu_held_by: str, not_kept: Mapping[str, str]) -> None:
-    """Store the run that holds a GPU, if any, and the reason for each run that is not kept."""
+    """Store the run that holds a GPU, if any, and the reason for each run that did not stay loaded."""
     fields = {"gpu_held_by": gpu_held_by, "not_kept": not_kept}
     text = json.dumps({name: value for name, value in fields.items() if value})
     with contextlib.suppress(StorageError):

@@ -29,7 +29,7 @@ from fl.system.files.trees import remove_tree
 FORMAT = 1
 RETAINED_S = 8 * 86_400.0
 """The longest time that a run waits for a site."""
-MAX_KEPT = 8
+MAX_RETAINED = 8
 
 _RECORD = "record.json"
 
@@ -92,7 +92,7 @@ def erase_run(home: Home, run: str) -> None:
 def sweep(home: Home) -> None:
     """Delete the directories beyond the limits of age and number."""
     for position, entry in enumerate(entries(home)):
-        if position >= MAX_KEPT or entry.used_s < time.time() - RETAINED_S:
+        if position >= MAX_RETAINED or entry.used_s < time.time() - RETAINED_S:
             entry.delete()
 
 

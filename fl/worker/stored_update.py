@@ -6,7 +6,7 @@ with AES-256-GCM, and the inputs of the training are its associated data: for an
 It refers to the training's site state by the fingerprint of the version that the earlier attempt has stored.
 
 Guarantee: of the attempts in which one stored update is masked, at most one can be unmasked. A new training may still
-give the same numbers. See "Kept updates" in ``docs/design/secure-aggregation.md``.
+give the same numbers. See "Stored updates" in ``docs/design/secure-aggregation.md``.
 """
 
 from __future__ import annotations

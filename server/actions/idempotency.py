@@ -61,9 +61,9 @@ class Idempotency:
         with store.write() as session:
             now_s = time.time()
             session.execute(delete(FormAnswer).where(FormAnswer.expires_s < now_s))
-            kept = session.get(FormAnswer, name)
-            if kept is not None:
-                return sealing.unseal(secret, kept.sealed)
+            stored = session.get(FormAnswer, name)
+            if stored is not None:
+                return sealing.unseal(secret, stored.sealed)
             answer = act(session)
             expires_s = now_s + ANSWER_DAYS * 86_400
             session.add(FormAnswer(name=name, sealed=sealing.seal(secret, answer), expires_s=expires_s))

@@ -272,8 +272,8 @@ def _apply_bound(home: Home, store: Store, newest: Path, keep: int, *, is_comple
     for file in surplus:
         if file not in reasons:
             _remove(file, f"to keep {keep}")
-    kept = next((file for file in surplus if file in reasons), None)
-    return f"{kept} is kept beyond the bound of {keep}, because {reasons[kept]}" if kept else ""
+    retained = next((file for file in surplus if file in reasons), None)
+    return f"{retained} is kept beyond the bound of {keep}, because {reasons[retained]}" if retained else ""
 
 
 def _make_room(home: Home, store: Store, directory: Path, journals: Journals, *, removable: Sequence[Path]) -> None:

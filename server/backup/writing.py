@@ -259,9 +259,9 @@ def _add_code(tar: tarfile.TarFile, home: Home, listed: list[Listed]) -> None:
     """Add the custom tasks of the journals that are left out, because their models cannot be evaluated without them."""
     for entry in listed:
         if entry.rounds and not entry.is_included:
-            journal, kept = home.runs / entry.name, home.retained_code.relative_to(home.path) / entry.name
+            journal, retained = home.runs / entry.name, home.retained_code.relative_to(home.path) / entry.name
             for path, file, _ in snapshot.plain_files(journal, snapshot.code_files(journal)):
-                add_bytes(tar, f"{kept}/{path}", file.read())
+                add_bytes(tar, f"{retained}/{path}", file.read())
 
 
 def _add_logs(tar: tarfile.TarFile, home: Home, included: Container[str]) -> None:

@@ -136,10 +136,10 @@ def _outcome(deletion: Deletion) -> str:
     if deletion.was_deleted:
         return f"{deletion.kind} {deletion.name} is already deleted"
     freed = f"{_freed([deletion])} {'will be freed in the background' if deletion.is_pending else 'freed'}"
-    kept = f"; kept model {', '.join(map(str, deletion.kept_models))}" if deletion.kept_models else ""
+    retained = f"; kept model {', '.join(map(str, deletion.kept_models))}" if deletion.kept_models else ""
     if deletion.kind == "model" and not deletion.freed_bytes:
         return f"deleted model {deletion.name}; its checkpoint remains until its run is deleted"
-    return f"deleted {deletion.kind} {deletion.name}: {freed}{kept}"
+    return f"deleted {deletion.kind} {deletion.name}: {freed}{retained}"
 
 
 def _print_table(deletions: Sequence[Deletion]) -> None:

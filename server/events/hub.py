@@ -61,12 +61,12 @@ class EventHub:
     """Distributes published changes to asynchronous watchers.
 
     Args:
-        kept: Size of the ring buffer.
+        buffer_size: Size of the ring buffer.
     """
 
-    def __init__(self, *, kept: int = BUFFER_SIZE) -> None:
+    def __init__(self, *, buffer_size: int = BUFFER_SIZE) -> None:
         self._instance_id = secrets.token_hex(4)
-        self._ring: collections.deque[Change] = collections.deque(maxlen=kept)
+        self._ring: collections.deque[Change] = collections.deque(maxlen=buffer_size)
         self._lock = threading.Lock()
         self._newest = 0
         self._wakers: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}

@@ -6,13 +6,13 @@ gateway keeps the link that it has, for as long as data arrives from it; keepali
 ================================== ==================================================================================
 another instance calls, and        outcome
 ================================== ==================================================================================
-the kept link is gone or silent    It is kept instead, as after a restart. Any old connection is closed.
-the kept link is alive             It is asked to retry, because it may be the successor of a pod that is stopping.
+the current link is gone or silent It replaces that link, as after a restart. Any old connection is closed.
+the current link is alive          It is asked to retry, because it may be the successor of a pod that is stopping.
 that has lasted for ``CONFIRM_S``  It is a duplicate. It is refused and reported, until the site has long been offline.
 ================================== ==================================================================================
 
-The centre's views learn of a duplicate from the kept link's status report, to which the gateway adds it. Nothing else
-is stored. A refused link says so in its next ``Hello``, so that it does not take over when the gateway restarts.
+The centre's views learn of a duplicate from the current link's status report, to which the gateway adds it. Nothing
+else is stored. A refused link says so in its next ``Hello``, so that it does not take over when the gateway restarts.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ ALIVE_S = 1.5 * keepalive.PING_AFTER_S
 CONFIRM_S = 30.0
 """How long two links may overlap. It is also Kubernetes' default time for a pod to stop."""
 TAKEOVER_S = 600.0
-"""How long a duplicate waits while the site is offline, so that a reboot of the kept machine does not admit it."""
+"""How long a duplicate waits while the site is offline, so that a reboot of the current machine does not admit it."""
 FORGET_S, MIN_FORGET_S = 90.0, 10.0
 """A link that has stopped calling is forgotten after three of its intervals, within these limits."""
 MAX_OTHERS = 16
@@ -65,7 +65,7 @@ class _Links:
     """The links of one site."""
 
     public_key: bytes
-    kept: str | None = None
+    current: str | None = None
     """The admitted instance."""
     peers: set[tuple[str, int]] = dataclasses.field(default_factory=set)
     """The remote addresses of its connections; a certificate renewal opens a second one."""
@@ -103,7 +103,7 @@ class Duplicates:
         links = self._sites.get(site)
         if links is None or links.public_key != admitted.node_public_key:  # a revoked link must not block a new one
             links = self._sites[site] = _Links(admitted.node_public_key)
-        if instance != links.kept:
+        if instance != links.current:
             other = links.others.get(instance)
             is_duplicate = was_refused or (other is not None and other.is_duplicate)
             if self._is_taken(site, links, address, is_duplicate=is_duplicate):
@@ -112,7 +112,7 @@ class Duplicates:
                 log.warning("site %s: admitting the machine at %s, because the other one is gone", site, address[0])
             if links.peers and not self._is_offline(site):
                 keepalive.close_connections(links.peers - {address})
-            links.kept, links.peers, links.report = instance, set(), ""
+            links.current, links.peers, links.report = instance, set(), ""
             links.others.pop(instance, None)
             self._update(site, links)
         elif len(links.peers) > MAX_OTHERS:
@@ -122,7 +122,7 @@ class Duplicates:
         return None
 
     def store_report(self, site: str, report: str) -> None:
-        """Store the kept link's status report, with the site's duplicate.
+        """Store the current link's status report, with the site's duplicate.
 
         Raises:
             RefusedError: If the report is invalid.
@@ -134,7 +134,7 @@ class Duplicates:
                 self._publish(site, links)
 
     def message(self, site: str) -> str:
-        """Return the warning for the owner of the kept link; empty if there is no duplicate."""
+        """Return the warning for the owner of the current link; empty if there is no duplicate."""
         if (links := self._sites.get(site)) is None or links.duplicate is None:
             return ""
         return (
@@ -157,7 +157,7 @@ class Duplicates:
         return node is None or node.is_offline
 
     def _is_taken(self, site: str, links: _Links, address: tuple[str, int], *, is_duplicate: bool) -> bool:
-        if links.kept is None:  # the gateway has restarted, and the link that it kept may be about to reconnect
+        if links.current is None:  # the gateway has restarted, and the link that it kept may be about to reconnect
             return is_duplicate and self._nodes.is_recovering
         if self._is_offline(site):
             if is_duplicate and links.vacant_at is None:

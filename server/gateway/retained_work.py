@@ -27,7 +27,7 @@ MAX_RUNNING_S = 12 * 3600.0
 """How long after an interruption a site may keep other runs waiting with a task that no run has asked for again."""
 
 
-class KeptWork:
+class RetainedWork:
     """Answers the sites' reports of retained work.
 
     Args:
@@ -48,13 +48,13 @@ class KeptWork:
         run_ids = await self._continuing_runs() if report.kept else {}
         if run_ids is None:  # the site asks again
             return link.ActivityReply()
-        kept = report.kept[:MAX_REPORTED]
-        resumable = await self._resumable_runs({work.run for work in kept} - run_ids.keys())
+        retained = report.kept[:MAX_REPORTED]
+        resumable = await self._resumable_runs({work.run for work in retained} - run_ids.keys())
         if resumable is None:
             return link.ActivityReply()
         reply = link.ActivityReply()
         node.mailbox.continues_for = None
-        for work in kept:
+        for work in retained:
             run_id = run_ids.get(work.run)
             if run_id is None or (work.is_running and not self._may_continue(node, work, run_id)):
                 reply.unwanted.append(work.run_id)

@@ -29,7 +29,7 @@ from server.gateway.counters import Counters
 from server.gateway.duplicates import Duplicates, Refusal
 from server.gateway.nodes import Node, NotReadyError
 from server.gateway.releases import ReleaseDelivery
-from server.gateway.retained_work import KeptWork
+from server.gateway.retained_work import RetainedWork
 from server.gateway.routing.exchange import Exchange
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
@@ -66,7 +66,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
         self._exchange = Exchange(admission, calls.router, counters)
-        self._retained_work = KeptWork(store, calls.router)
+        self._retained_work = RetainedWork(store, calls.router)
         self._uploads = stripes.Uploads()
         self._clocks = Clocks()
         self.duplicates = Duplicates(admission.nodes, admission.registry)

@@ -36,7 +36,7 @@ class _DeferredEvents(EventHub):
     """Holds live events back until their transaction is committed."""
 
     def __init__(self) -> None:
-        super().__init__(kept=1)
+        super().__init__(buffer_size=1)
         self.pending: list[tuple[Topic, str, dict[str, Any]]] = []
 
     def publish(self, topic: Topic, name: str, *, project: str = "", **facts: Any) -> None:

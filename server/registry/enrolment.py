@@ -163,10 +163,10 @@ def _reply(enrolment: Enrolment, session: Session, row: Site, request: Request) 
             reply.message = f"the certificate was not fetched before it expired at {iso(certificate.expires_s)}"
         else:
             reply.certificates.CopyFrom(_certificates(enrolment, certificate))
-            kept = enrolment.registry.marks.merge_stored(row.number, row.ledger_marks)
-            if kept or row.seen_s is not None:
+            stored = enrolment.registry.marks.merge_stored(row.number, row.ledger_marks)
+            if stored or row.seen_s is not None:
                 reply.has_run_before = True
-                reply.ledger_marks = json.dumps(spent_budget.complete(session, row.id, kept))
+                reply.ledger_marks = json.dumps(spent_budget.complete(session, row.id, stored))
     return reply
 
 

@@ -14,14 +14,14 @@ from fl.privacy.section import PrivacySection
 from server.store.tables import MetricSummary, RoundReply, Run
 
 
-def complete(session: Session, site: str, kept: Mapping[str, str]) -> dict[str, str]:
+def complete(session: Session, site: str, stored: Mapping[str, str]) -> dict[str, str]:
     """Return a site's marks, with the cost of its runs as one total if they count charges but have no total."""
-    if marks.CHARGES not in kept or any(name.startswith(marks.SPENT) for name in kept):
-        return dict(kept)
+    if marks.CHARGES not in stored or any(name.startswith(marks.SPENT) for name in stored):
+        return dict(stored)
     answered = select(RoundReply.run).where(RoundReply.site == site, RoundReply.outcome == "landed")
     rho = sum(_rho_of_run(session, run) for run in session.scalars(select(Run).where(Run.number.in_(answered))).all())
-    charges, _ = marks.decode(kept[marks.CHARGES])
-    return {**kept, f"{marks.SPENT}in_runs": marks.encode_total(charges, rho)}
+    charges, _ = marks.decode(stored[marks.CHARGES])
+    return {**stored, f"{marks.SPENT}in_runs": marks.encode_total(charges, rho)}
 
 
 def _rho_of_run(session: Session, run: Run) -> float:

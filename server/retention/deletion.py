@@ -170,7 +170,7 @@ def describe_run(home: Home, run: Run, models: Sequence[Model]) -> Deletion:
     """Describe the deletion of a run that has these models."""
     journal = home.runs / run.name
     moved = [model for model in models if not retained_files.model_copy(home, model.number).is_file()]
-    kept = [
+    retained = [
         *(model_path(journal, model.round) for model in moved),
         *(retained_files.code_files(journal) if models else ()),
     ]
@@ -180,7 +180,7 @@ def describe_run(home: Home, run: Run, models: Sequence[Model]) -> Deletion:
         name=run.name,
         project=run.project,
         finished_s=run.finished_s or run.changed_s,
-        freed_bytes=max(sum(map(size_bytes, removed)) - sum(map(size_bytes, kept)), 0),
+        freed_bytes=max(sum(map(size_bytes, removed)) - sum(map(size_bytes, retained)), 0),
         kept_models=tuple(model.number for model in models),
         was_deleted=run.state == DELETED,
     )

@@ -16,8 +16,8 @@ from server.store.uploaded_files import DIRECTORY
 def to_remove(session: Session, home: Home, model: Model) -> list[Path]:
     """Return the remaining copies of a model if it was erased."""
     present = [home.path / name for name in erased_mark.files(model) if (home.path / name).exists()]
-    kept = shared(session, home, model) if present else {}
-    return [path for path in present if path not in kept]
+    retained = shared(session, home, model) if present else {}
+    return [path for path in present if path not in retained]
 
 
 def shared(session: Session, home: Home, model: Model) -> dict[Path, int]:

@@ -130,14 +130,16 @@ class _Copies:
         shared = erased_files.shared(self._session, self._home, self.model)
         paths = dict.fromkeys([self._home.runs / self.run.name, *self.files()])
         present = [path for path in paths if path.exists()]
-        kept = [f"{self.relative(path)} is also a file of model {shared[path]}" for path in present if path in shared]
+        retained = [
+            f"{self.relative(path)} is also a file of model {shared[path]}" for path in present if path in shared
+        ]
         return Erasure(
             model=self.model.number,
             project=self.run.project,
             run=self.run.name,
             files=tuple(self.relative(path) for path in present if path not in shared),
             withdrawn=tuple(f"{release.alias} v{release.number}" for release in self.live_releases),
-            remaining=(*kept, *self._remaining_at_centre(), *self._remaining_elsewhere()),
+            remaining=(*retained, *self._remaining_at_centre(), *self._remaining_elsewhere()),
             was_erased=self._row.erased is not None,
         )
 

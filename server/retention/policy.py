@@ -72,8 +72,8 @@ def preview(
     models = expired_models(session, policy, now_s, visible, frozenset(runs))
     deletions = []
     for run in (session.scalars(select(Run).where(Run.name == name)).one() for name in runs[:limit]):
-        kept = models_of(session, run)
-        deletions.append(describe_run(home, run, [model for model in kept if model.number not in models]))
+        registered = models_of(session, run)
+        deletions.append(describe_run(home, run, [model for model in registered if model.number not in models]))
     for model in (session.get_one(Model, number) for number in models[: limit - len(deletions)]):
         deletions.append(describe_model(home, model, session.get_one(Run, model.run)))
     return RetentionPreview(policy=policy, runs=len(runs), models=len(models), deletions=tuple(deletions))

@@ -138,7 +138,7 @@ def _remove(path: Path) -> None:
     shutil.rmtree(path)
 
 
-def _remove_rows(store: Store, run: int, kept_rounds: Collection[int], now_s: float) -> bool:
+def _remove_rows(store: Store, run: int, retained_rounds: Collection[int], now_s: float) -> bool:
     """Remove one batch of a run's derived rows, and return whether more may be left."""
     with store.write() as session:
         if round_history.collect_batch(session, now_s, run=run):
@@ -146,8 +146,8 @@ def _remove_rows(store: Store, run: int, kept_rounds: Collection[int], now_s: fl
         usage_totals.discard(session, run)
         return (
             _delete_batch(session, RoundReply, RoundReply.run == run)
-            or _delete_batch(session, Metric, (Metric.run == run) & Metric.round.not_in(kept_rounds))
-            or _delete_batch(session, Round, (Round.run == run) & Round.number.not_in(kept_rounds))
+            or _delete_batch(session, Metric, (Metric.run == run) & Metric.round.not_in(retained_rounds))
+            or _delete_batch(session, Round, (Round.run == run) & Round.number.not_in(retained_rounds))
             or _delete_batch(session, MetricSummary, MetricSummary.run == run)
         )
 

@@ -216,20 +216,20 @@ class PipelineConfig:
         return to_json(self.to_dict())
 
 
-def kept_values(definition: Mapping[str, Any]) -> list[str]:
+def stored_values(definition: Mapping[str, Any]) -> list[str]:
     """Describe the values of a stored definition that differ from the defaults which its files would get now."""
     run, gate = definition.get("run"), definition.get("gate") or {}
     if run is None and gate.get("secagg") == AS_TRAINED:
         return ["the gate is masked only if its model's run was, instead of always"]
     if run is None or not is_stored(run):
         return []
-    kept = _kept_in_run(run)
+    stored = _stored_in_run(run)
     if run.get("secagg") is False:
-        kept.append("secagg is false instead of true")
-    return kept
+        stored.append("secagg is false instead of true")
+    return stored
 
 
-def _kept_in_run(run: Mapping[str, Any]) -> list[str]:
+def _stored_in_run(run: Mapping[str, Any]) -> list[str]:
     try:
         config = RunConfig.from_dict(run)
     except ConfigError:  # its executions name the cause
@@ -238,13 +238,13 @@ def _kept_in_run(run: Mapping[str, Any]) -> list[str]:
         defaults = flattened(config.as_new_run().to_dict())
     except ConfigError as err:
         return [err.message]
-    kept = flattened(config.to_dict())
+    stored = flattened(config.to_dict())
     if not config.data:
-        kept |= flattened({"data": to_dict(DataSection())})
+        stored |= flattened({"data": to_dict(DataSection())})
     return [
-        f"{key} is {json.dumps(kept[key]) if key in kept else 'unset'} instead of {json.dumps(value)}"
+        f"{key} is {json.dumps(stored[key]) if key in stored else 'unset'} instead of {json.dumps(value)}"
         for key, value in defaults.items()
-        if kept.get(key) != value and (config.code or not key.startswith("code."))
+        if stored.get(key) != value and (config.code or not key.startswith("code."))
     ] + ["[code] is absent, so only the task's own module is sent"] * (":" in config.task["name"] and not config.code)
 
 

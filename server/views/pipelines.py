@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, InputError
 from fl.projects import uploads
-from server.settings.pipeline import kept_values
+from server.settings.pipeline import stored_values
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun
 from server.views.page import NotFoundError, Page, Visible, check_limit, number_of
@@ -324,7 +324,7 @@ def _conditions(row: Pipeline, last: ExecutionRow | None) -> Sequence[Condition]
 
 def _outdated(definition: Mapping[str, Any]) -> Sequence[Condition]:
     """Return the condition of a pipeline that keeps other values than the defaults; none for any other."""
-    if not (values := kept_values(definition)):
+    if not (values := stored_values(definition)):
         return ()
     message = f"{'; '.join(values)}; to adopt the defaults, apply its file again with fl pipeline apply"
     return (Condition(type="Outdated", status="True", reason="KeptValues", message=message),)

@@ -60,8 +60,8 @@ class UserForm:
                 self.sent.check(state(session))
             return Answer.of(act()).to_json()
 
-        kept = self.idempotency.answer_once(self.context.store, self.current.name, answer)
-        return Answer.from_json(kept).response()
+        stored = self.idempotency.answer_once(self.context.store, self.current.name, answer)
+        return Answer.from_json(stored).response()
 
 
 async def read_form(request: Request) -> Form:

@@ -153,7 +153,7 @@ def has_directories() -> bool:
 
 @contextlib.contextmanager
 def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None) -> Iterator[None]:
-    """Isolate the sites during the block, if the run asks for it. The directories are temporary; see ``kept_in``.
+    """Isolate the sites during the block, if the run asks for it. The directories are temporary; see ``retained_in``.
 
     Without ``task``, the sites share their variables.
     """
@@ -197,7 +197,7 @@ def _separating(task: Task, *, may_stay: bool) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def kept_in(journal: Path) -> Iterator[None]:
+def retained_in(journal: Path) -> Iterator[None]:
     """Keep the sites' directories in a journal, where a resumed script finds its files, and a task starts again."""
     if (current := _current.get()) is None:
         yield

@@ -14,7 +14,7 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.script import loaded_script
 from simulations.engine import script_gpus
 
-MAX_KEPT = 8
+MAX_LOADED = 8
 """So many sites keep their process between requests, or one on each GPU if that is more. Each holds its data."""
 
 
@@ -33,7 +33,7 @@ class ScriptSites:
     def __init__(self, training: TrainingConfig, workers: int | None, *, may_stay: bool) -> None:
         gpus = script_gpus.visible() if training.device in ("auto", "cuda") else []
         self.default_workers = len(gpus) or max(1, cpu_count() // training.cpu_threads)
-        self.processes = loaded_script.Processes(max(MAX_KEPT, len(gpus)))
+        self.processes = loaded_script.Processes(max(MAX_LOADED, len(gpus)))
         self._may_stay = may_stay
         self._gpus = None
         if gpus:

@@ -126,7 +126,7 @@ FIGURES = {
     "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
     "State of Flower apps": [days(app_state_store.RETAINED_S), f"{SITE.app_state_mib} MiB"],
     "Unpacked apps and their packages": [f"{clientapp.MAX_UNPACKED_APPS} apps", f"{SITE.wheelhouse_mib} MiB"],
-    "Work directories": [days(work_directories.RETAINED_S), f"{work_directories.MAX_KEPT} directories"],
+    "Work directories": [days(work_directories.RETAINED_S), f"{work_directories.MAX_RETAINED} directories"],
     "Spool": [
         days(inbox.RUN_RETAINED_S),
         days(stored_replies.RETAINED_S),

@@ -205,7 +205,7 @@ def test_fit_is_called_once_per_round_across_a_power_cut_and_an_orderly_restart(
     assert run.calls() == [[1, 2, 3]] * 3
     for site in SITES:
         assert [entry["round"] for entry in run.logged(site) if entry.get("repeated")] == [1, 2]
-    centre.wait(lambda: not os.listdir(Home(centre.folder / LOCAL).kept_replies), "the deletion of the kept replies")
+    centre.wait(lambda: not os.listdir(Home(centre.folder / LOCAL).stored_replies), "the deletion of the kept replies")
     run.check_parity()
 
 

@@ -30,7 +30,7 @@ _INSTALLER_FILES = (
 _LINKS = tuple(f"/usr/local/bin/{name}" for name in ("kubectl", "crictl", "ctr"))
 """The uninstaller deletes these if they are symbolic links, whatever they point to."""
 
-_NOT_KEPT = (
+_NOT_COPIED = (
     "agent/containerd",
     "agent/images",
     "data",
@@ -116,7 +116,7 @@ def removed() -> Commands:
         return
     copies = [
         owner_files.keep([*_INSTALLER_FILES, "/etc/rancher/k3s", IMAGES], only=["!", "-path", SERVER.kubeconfig]),
-        owner_files.keep_tree("/var/lib/rancher/k3s", without=_NOT_KEPT),
+        owner_files.keep_tree("/var/lib/rancher/k3s", without=_NOT_COPIED),
         owner_files.keep(_LINKS, only=["-type", "l", "!", "-lname", "k3s"]),
     ]
     yield command(" && ".join(copies), timeout_s=900)

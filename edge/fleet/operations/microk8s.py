@@ -24,7 +24,7 @@ _SYSCTL = "/etc/sysctl.d/10-microk8s.conf"
 _CONFIGURATION = (f"{DATA}/args", f"{DATA}/certs/csr.conf.template", _SYSCTL)
 """The files that an administrator edits, and that the snap's hooks and add-ons rewrite or delete."""
 
-_NOT_KEPT = (
+_NOT_COPIED = (
     "common/run",
     "common/var/lib/containerd",
     "common/var/lib/kubelet",
@@ -147,5 +147,5 @@ def removed() -> Commands:
         host.noop("microk8s is not ours")
         return
     copies = owner_files.keep([_SYSCTL, _UNIT_OVERRIDES])
-    copies += " && " + owner_files.keep_tree("/var/snap/microk8s", without=_NOT_KEPT)
+    copies += " && " + owner_files.keep_tree("/var/snap/microk8s", without=_NOT_COPIED)
     yield command(f"{copies} && snap remove --purge microk8s && rm -f {tools.INSTALLED}/microk8s", timeout_s=600)

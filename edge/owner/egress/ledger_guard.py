@@ -198,26 +198,26 @@ def compare_with_centre(home: Home, text: str) -> None:
     Raises:
         StorageError: If a finding cannot be logged.
     """
-    kept = marks.parse(text)
+    stored = marks.parse(text)
     awaits_centre = bool(text) and read_head(home.egress)[0].summary.awaits_centre
-    if not awaits_centre and (not kept or kept == marks_for_centre(home)):
+    if not awaits_centre and (not stored or stored == marks_for_centre(home)):
         return
     with open_log(home.egress) as log:
         if log.summary.awaits_centre or not log.summary.rollback:
-            _compare_charges(home, log, kept)
-        unprotected_replies, _ = marks.decode(kept.get(marks.UNPROTECTED, "0"))
-        witness.compare(log, *marks.decode(kept.get(marks.REPLIES, "0")), unprotected_replies)
+            _compare_charges(home, log, stored)
+        unprotected_replies, _ = marks.decode(stored.get(marks.UNPROTECTED, "0"))
+        witness.compare(log, *marks.decode(stored.get(marks.REPLIES, "0")), unprotected_replies)
 
 
-def _compare_charges(home: Home, log: Log, kept: Mapping[str, str]) -> None:
+def _compare_charges(home: Home, log: Log, stored: Mapping[str, str]) -> None:
     summary = log.summary
-    witnessed, _ = marks.decode(kept.get(marks.CHARGES, "0"))
+    witnessed, _ = marks.decode(stored.get(marks.CHARGES, "0"))
     if witnessed <= max(summary.charges, summary.witnessed_charges):
         return
     recorded = _count_charges(home, summary)
     if witnessed <= recorded:
         return
-    totals = marks.totals(kept)
+    totals = marks.totals(stored)
     message = (
         f"the privacy ledger was rolled back or lost: the centre knows of {witnessed:,} charged replies"
         f"{f', with {spending.describe(home, totals)}' if totals else ''}, and the ledger has {recorded:,}"

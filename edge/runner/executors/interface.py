@@ -79,7 +79,7 @@ class TaskExecutor(Protocol):
         """Clean up after a task, once its reply has been delivered."""
 
     def release(self, *, run: str | None = None) -> None:
-        """End the process and free the GPU that are kept for a run (``RunStep.run``), if any; by default, for all."""
+        """End a run's loaded process and free its GPU, if any, given ``RunStep.run``; by default, for all."""
 
     def delete_working_copy(self, run: str) -> None:
         """Delete a run's copy of its project. Unlike ``release``, this is safe during another run's task."""

@@ -107,7 +107,7 @@ class LoadedRuns:
         self._say = say
         self._runs: dict[str, _Run] = {}
         self._postponed: dict[str, _Postponed] = {}
-        self._not_kept: dict[str, str] = {}
+        self._not_loaded: dict[str, str] = {}
         self._gpu_run = ""
         self._shown: tuple[str, dict[str, str]] = "", {}
         self._review_at = 0.0
@@ -183,11 +183,11 @@ class LoadedRuns:
         return None if left_s is None else max(0.0, left_s - self._unstored_gpu_s)
 
     def explain(self, run: str, reason: str) -> None:
-        """Show the owner why a run's process was not kept; an empty reason if it was."""
+        """Show the owner why a run's process did not stay loaded; an empty reason if it did."""
         if not reason or run not in self._runs:
-            self._not_kept.pop(run, None)
-        elif self._not_kept.get(run) != reason:
-            self._not_kept[run] = reason
+            self._not_loaded.pop(run, None)
+        elif self._not_loaded.get(run) != reason:
+            self._not_loaded[run] = reason
             self._say(f"the process of run {run} is not kept: {reason}")
 
     def refuse(self, run_id: int) -> None:
@@ -208,7 +208,7 @@ class LoadedRuns:
             self._review_postponed(is_closed=bool(site_reason))
             self._notifications.continuing_runs.clear()
             self._notifications.ended_runs.clear()
-        shown = "" if self._held_since is None else self._gpu_run, dict(self._not_kept)
+        shown = "" if self._held_since is None else self._gpu_run, dict(self._not_loaded)
         if shown != self._shown:
             self._shown = shown
             loaded_run.write(self._home, *shown)
@@ -253,7 +253,7 @@ class LoadedRuns:
 
     def _release(self, name: str, reason: str) -> None:
         del self._runs[name]
-        self._not_kept.pop(name, None)
+        self._not_loaded.pop(name, None)
         self._executor.release(run=name)
         working_copies.forget(self._home, name)
         self._count_held_time()

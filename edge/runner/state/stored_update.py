@@ -31,7 +31,7 @@ def erase(home: Home, run: str) -> None:
     for entry in _entries(home, run):
         with writing(entry.path), contextlib.suppress(FileNotFoundError):  # the link deletes entries too
             shutil.rmtree(entry.path)
-            sync_directory(home.kept_replies)
+            sync_directory(home.stored_replies)
 
 
 def clear_slots(home: Home) -> None:

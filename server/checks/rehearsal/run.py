@@ -114,17 +114,17 @@ class _Rehearsal:
         if not reseeded.trainings:
             restarted = self._process(resumed, describes_sets=True)
             return about_sets(reseeded.sets, restarted.sets, may_resample=False)
-        kept = self._process(first, second)
+        loaded = self._process(first, second)
         restarted = self._process(resumed, state_of=first, describes_sets=True)
         diverted = dataclasses.replace(second, name="diverted", start=HALFWAY)
         repeated = self._process(Step(name="again", start=INITIAL), diverted)
         shifted = self._process(Step(name="shifted", start=HALFWAY))
         trainings = Trainings(
-            first=kept.trainings[0],
+            first=loaded.trainings[0],
             first_again=repeated.trainings[0],
             first_from_other_model=shifted.trainings[0],
             first_with_other_seed=reseeded.trainings[0],
-            second=kept.trainings[1],
+            second=loaded.trainings[1],
             second_from_other_model=repeated.trainings[1],
             second_in_new_process=restarted.trainings[0],
         )

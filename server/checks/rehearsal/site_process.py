@@ -137,12 +137,12 @@ class _Session:
         if (self._config.uses_site_state or is_private_script) and number:
             aggregated = number - 1 if isinstance(operation, Train) else number
             state = StateRef(run="rehearsal", round=aggregated, attempt=min(1, aggregated))
-        kept = for_request("rehearsal", self._create_task)
+        loaded = for_request("rehearsal", self._create_task)
         store = DirectoryStore(self._order.state, durable=False)
         last_round = max((step.round for step in self._order.steps), default=None)
-        worker = _RaisingWorker(kept.task, training, self._site(), policy=OPEN, store=store, last_round=last_round)
+        worker = _RaisingWorker(loaded.task, training, self._site(), policy=OPEN, store=store, last_round=last_round)
         request = operation.request(round=number, attempt=1, seed=seeding.derive(self._config.run.seed, seed))
-        with loaded_parts.using(kept):
+        with loaded_parts.using(loaded):
             return worker.answer(request, arrays, state=state)
 
     def _initialise(self) -> None:

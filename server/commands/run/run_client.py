@@ -105,8 +105,8 @@ def _follow(
         row, summary = run.row, run.summary or RunSummary()
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
-        if kept := run_tables.kept_model(run):
-            console.say(f"model: {kept}")
+        if retained := run_tables.retained_model(run):
+            console.say(f"model: {retained}")
         for warning in summary.failure_lines():
             console.warn(warning)
         if not as_json:

@@ -43,14 +43,14 @@ def overview(
         *summary.rows(journal),
         # The usage totals cover the replies of rounds, which queries and analyses do not have.
         *(usage_rows(run.usage) if run.run_kind.has_rounds else []),
-        ("model", kept_model(run)),
+        ("model", retained_model(run)),
         ("files", str(files or "")),
         ("next", "" if run.row.condition in ("retrying", "running_slowly") else run.row.advice),
     ]
     return [(name, value) for name, value in facts if value]
 
 
-def kept_model(run: RunDetail) -> str:
+def retained_model(run: RunDetail) -> str:
     """Say how to get the model of a Flower app that did not complete; empty for other runs."""
     if not run.row.is_app or run.row.state == "completed" or not run.models:
         return ""

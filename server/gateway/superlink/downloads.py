@@ -39,7 +39,7 @@ class ObjectCache:
     """A size-limited LRU cache of objects, keyed by run and object ID."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[tuple[int, str], bytes] = OrderedDict()
+        self._cached: OrderedDict[tuple[int, str], bytes] = OrderedDict()
         self._bytes = 0
         self._fetching: dict[tuple[int, str], asyncio.Task[Fetched]] = {}
         self._sending: dict[tuple[int, str], int] = {}
@@ -68,12 +68,12 @@ class ObjectCache:
             fetch: Requests the object from SuperLink. An error applies only to this caller; the others then fetch.
         """
         key = run_id, object_id
-        while (content := self._kept.get(key)) is None and (fetching := self._fetching.get(key)) is not None:
+        while (content := self._cached.get(key)) is None and (fetching := self._fetching.get(key)) is not None:
             fetched = await asyncio.shield(fetching)
             if fetched.status == 200:
                 return fetched
         if content is not None:
-            self._kept.move_to_end(key)
+            self._cached.move_to_end(key)
             return Fetched(200, content)
         if self._sending_bytes > CAPACITY_BYTES:
             return Fetched(200, None)
@@ -90,14 +90,14 @@ class ObjectCache:
             del self._fetching[key]
 
     def _keep(self, key: tuple[int, str], content: bytes) -> None:
-        self._kept[key] = content
+        self._cached[key] = content
         self._bytes += len(content)
         while self._bytes > CAPACITY_BYTES:
-            self._drop(next(iter(self._kept)))
+            self._drop(next(iter(self._cached)))
         asyncio.get_running_loop().call_later(KEEP_S, self._drop, key)
 
     def _drop(self, key: tuple[int, str]) -> None:
-        self._bytes -= len(self._kept.pop(key, b""))
+        self._bytes -= len(self._cached.pop(key, b""))
 
 
 class Downloads:

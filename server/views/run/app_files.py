@@ -80,11 +80,11 @@ def walk(root: Path, folder: tuple[str, ...] = (), after: tuple[str, ...] = ()) 
             names = os.listdir(descriptor)
         except (FileNotFoundError, NotADirectoryError):  # the app has not started, or has just removed it
             return
-        kept = [RETAINED_FILES] if not folder and (root.parent / RETAINED_FILES).is_dir() else []
-        for name in sorted({*names, *kept}):
+        retained = [RETAINED_FILES] if not folder and (root.parent / RETAINED_FILES).is_dir() else []
+        for name in sorted({*names, *retained}):
             if (parts := (*folder, name)) < after[: len(parts)]:
                 continue
-            if name in kept:
+            if name in retained:
                 yield from walk(root, parts, after)
                 continue
             try:

@@ -81,9 +81,9 @@ def parse(now_s: float, preset: str = "", start: str = "", end: str = "") -> Tim
         raise InputError(f"from {problem}", hint="choose an earlier start; times are in UTC")
     if to_s - from_s > MAX_DAYS * DAY_S:
         raise InputError(f"the range is longer than {MAX_DAYS} days", hint="choose a later from or an earlier to")
-    kept_s = [size for size in buckets.RETENTION_S if from_s >= buckets.oldest_start(size, now_s)] or [DAY_S]
-    step_s = next(step for step in STEPS_S if step >= kept_s[0] and to_s - from_s <= (MAX_POINTS - 1) * step)
-    bucket_s = max(size for size in kept_s if step_s % size == 0)
+    retained_s = [size for size in buckets.RETENTION_S if from_s >= buckets.oldest_start(size, now_s)] or [DAY_S]
+    step_s = next(step for step in STEPS_S if step >= retained_s[0] and to_s - from_s <= (MAX_POINTS - 1) * step)
+    bucket_s = max(size for size in retained_s if step_s % size == 0)
     return TimeRange(buckets.start_of(from_s, bucket_s), math.ceil(to_s / bucket_s) * bucket_s, step_s, bucket_s)
 
 

@@ -391,7 +391,7 @@ def test_an_unsent_result_without_a_permit_does_not_leave(tmp_path):
 def test_the_kept_work_of_0_5_0_stays_until_its_study_is_revoked(tmp_path):
     home = stored("f28274a1", tmp_path)
     run(home)
-    kept = [*home.path.glob("work/*"), *home.kept_replies.iterdir()]
+    kept = [*home.path.glob("work/*"), *home.stored_replies.iterdir()]
     for directory in kept:
         os.utime(directory, (0, time.time() - 3600))
     erase_withdrawn(home, home.site())

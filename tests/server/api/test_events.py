@@ -130,7 +130,7 @@ def test_a_subscriber_is_asked_to_reload_after_a_server_restart(running, last):
 
 
 def test_a_subscriber_that_falls_behind_is_asked_to_reload():
-    live = EventHub(kept=10)
+    live = EventHub(buffer_size=10)
 
     async def watch():
         batches = live.watch(lambda change: True)

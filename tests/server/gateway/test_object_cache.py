@@ -88,7 +88,7 @@ def test_memory_is_bounded_and_the_least_recently_used_object_is_evicted():
     asked_by(1, WHOLE, object_id="more", kept=kept)
     assert asked_by(1, long, object_id="0", kept=kept)[1] == 0
     assert asked_by(1, long, object_id="1", kept=kept)[1] == 1
-    assert sum(len(content) for content in kept._kept.values()) <= 64 * MIB
+    assert sum(len(content) for content in kept._cached.values()) <= 64 * MIB
 
 
 def test_memory_held_for_slow_sites_is_bounded_too():

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import update
 
 from fl.link import link_pb2 as link
-from server.gateway.retained_work import KeptWork
+from server.gateway.retained_work import RetainedWork
 from server.scheduler.states import DELETED, TRANSITIONS
 from server.store.tables import Run
 from tests.server.scheduler.test_suspended_runs import fleet  # noqa: F401
@@ -20,7 +20,7 @@ def test_a_run_that_returned_to_the_queue_loses_its_process_but_not_its_replies(
     report = link.ActivityReport(kept=[link.KeptWork(run=name, run_id=run_id)])
 
     def answer():
-        return asyncio.run(KeptWork(fleet.store, None).answer(SimpleNamespace(mailbox=SimpleNamespace()), report))
+        return asyncio.run(RetainedWork(fleet.store, None).answer(SimpleNamespace(mailbox=SimpleNamespace()), report))
 
     assert answer() == link.ActivityReply()
     fleet.serve()
@@ -35,7 +35,7 @@ def answer_in_state(fleet, **columns):  # noqa: F811
     with fleet.store.write() as session:
         session.execute(update(Run).values(flower_run="7", **columns))
     report = link.ActivityReport(kept=[link.KeptWork(run=name, run_id=7), link.KeptWork(run="unknown", run_id=8)])
-    return asyncio.run(KeptWork(fleet.store, None).answer(SimpleNamespace(mailbox=SimpleNamespace()), report))
+    return asyncio.run(RetainedWork(fleet.store, None).answer(SimpleNamespace(mailbox=SimpleNamespace()), report))
 
 
 @pytest.mark.parametrize("state", [*TRANSITIONS, DELETED])

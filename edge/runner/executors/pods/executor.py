@@ -288,7 +288,7 @@ class PodExecutor:
                 self._pool.delete(pod)
 
     def release(self, *, run: str | None = None) -> None:
-        """End the process and free the GPU that are kept for a run, if any; by default, for all runs."""
+        """End a run's loaded process and free its GPU, if any; by default, for all runs."""
         self._pool.release(run)
 
     def delete_working_copy(self, run: str) -> None:

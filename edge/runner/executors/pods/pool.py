@@ -132,9 +132,9 @@ class Pool:
             pod.loaded_for.add(task.run)
 
     def release(self, run: str | None) -> None:
-        """End what is kept for a run, or for all runs. A pod without a GPU then has its usual idle time."""
+        """End what is loaded for a run, or for all runs. A pod without a GPU then has its usual idle time."""
         for pod in self.pods:
-            released = {kept for kept in pod.loaded_for | pod.runs if run in (None, kept)}
+            released = {name for name in pod.loaded_for | pod.runs if run in (None, name)}
             pod.loaded_for -= released
             pod.runs = set() if run is None else pod.runs - {run}
             if pod.has_gpu and not pod.loaded_for and pod is not self.reserved:

@@ -128,7 +128,7 @@ class Executor:
         return any(process.holds_gpu for process in self._waiting.processes().values())
 
     def release(self, *, run: str | None = None) -> None:
-        """End the process that is kept for a run, and delete its working copy; by default, those of all runs."""
+        """End a run's loaded process, and delete its working copy; by default, those of all runs."""
         self._end_loaded(run)
         self._copies.release(run)
 
@@ -380,7 +380,7 @@ class Executor:
 
     def _await_report(
         self,
-        kept: Process | None,
+        loaded: Process | None,
         start: Callable[[], Process],
         order: dict[str, Any],
         watch: Watch,
@@ -388,21 +388,21 @@ class Executor:
     ) -> tuple[Process, dict[str, Any]]:
         """Have the loaded process or a new one answer, and return it with its report."""
         try:
-            process = kept or start()
+            process = loaded or start()
         except (ZygoteGoneError, OSError) as err:
             _exit_with_base(err)
         try:
             if process.reuse_key:
                 watch.limit_cpu_from_now(process.pid)
-            if kept:
-                self._zygotes.touch(kept.app)
+            if loaded:
+                self._zygotes.touch(loaded.app)
                 with contextlib.suppress(OSError):  # it has just been killed
-                    kept.channel.send(order | {"may_stay": True})
+                    loaded.channel.send(order | {"may_stay": True})
             beginning = _receive(process, tick)
             if beginning and (report := _receive(process, tick, is_checked=True)):
                 watch.used_gpu = watch.used_gpu or bool(report["gpu"])
                 return process, beginning | report
-            if beginning or not kept:
+            if beginning or not loaded:
                 raise _NoReplyError(self._describe_exit(process, watch, tick))
         except BaseException:
             _end(process, 0.0)
@@ -479,7 +479,7 @@ class Executor:
         raise AssertionError
 
     def settle(self) -> None:
-        """Wait for the last task's process to exit and free its GPU memory, unless it is kept."""
+        """Wait for the last task's process to exit and free its GPU memory, unless it stays loaded."""
         ending = self._ending
         self._ending = None
         if ending:

@@ -118,7 +118,7 @@ class Waiting:
             self._waits[run] = _Wait(process, used_mib)
             if not self._is_watched:
                 self._is_watched = True
-                threading.Thread(target=self._watch, name="kept processes", daemon=True).start()
+                threading.Thread(target=self._watch, name="loaded processes", daemon=True).start()
 
     def take(self, run: str) -> Process | None:
         """Stop watching a run's process, and return it."""

@@ -86,7 +86,7 @@ def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answ
     assert "apps.allow" in train(site, "run")
     site.policy.write_text(opened("[data]\nmin_rows = 2\n"))
     computed.append(train(site, "run"))
-    (file,) = home.kept_replies.glob("*/[0-9a-f]*")
+    (file,) = home.stored_replies.glob("*/[0-9a-f]*")
     file.write_bytes(file.read_bytes()[:-1])
     computed.append(train(site, "run"))
     (elsewhere := site.home.parent / "elsewhere").mkdir()
