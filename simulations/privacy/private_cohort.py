@@ -282,5 +282,5 @@ def _joined(parts: Sequence[Records]) -> Records:
     owners_N = np.concatenate([part.owners_N + start for part, start in zip(parts, starts, strict=True)])
     datasets: list[Any] = [part.dataset for part in parts]
     if any(type(dataset) is not TensorDataset for dataset in datasets):
-        return Records(ConcatDataset(datasets), owners_N, _workers=parts[0].workers)
+        return Records(ConcatDataset(datasets), owners_N, workers=parts[0].workers)
     return Records(TensorDataset(*map(torch.cat, zip(*(it.tensors for it in datasets), strict=True))), owners_N)
