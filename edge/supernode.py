@@ -15,7 +15,7 @@ import secrets
 
 from edge.home import Home
 from edge.site_file import SiteFile
-from fl.data.column_mapping import SiteTask
+from fl.flower.node_config import NodeConfig
 from fl.system.current_task import task_variables
 from fl.system.files import state_directory, write_atomic
 from fl.system.processes import fork_server, supervision
@@ -31,20 +31,19 @@ RESTART = Restart(expected={AUTH_FAILED: AUTH_FAILED_MESSAGE}, expected_delay_s=
 
 def node_config(home: Home, site: SiteFile) -> str:
     """Return the node config, which describes the site to every app, in the syntax of Flower's ``--node-config``."""
-    values: dict[str, bool | int | float | str] = {
+    own = NodeConfig(
+        site=site.id,
+        data_dir=site.data_dir and site.data_dir.resolve(),
+        ranks=0 if site.data_parallel is True else site.data_parallel or None,
+        task=site.task,
+        secagg_dir=home.secagg.resolve() if (home.secagg / "authority.pub").exists() else None,
+    )
+    values = {
         "partition-id": site.partition_id,
         "num-partitions": site.num_partitions,
         **site.node_config,
-        "site": site.id,
+        **own.entries(),
     }
-    if site.data_dir is not None:
-        values["data-dir"] = str(site.data_dir.resolve())
-    if site.data_parallel:
-        values["fedfleet-ranks"] = 0 if site.data_parallel is True else site.data_parallel
-    if site.task != SiteTask():
-        values["task-rename"] = site.task.encode()
-    if (home.secagg / "authority.pub").exists():
-        values["secagg-dir"] = str(home.secagg.resolve())
     return " ".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items())
 
 

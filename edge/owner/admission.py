@@ -23,16 +23,13 @@ from edge.request import SiteRequest
 from edge.site_file import SiteFile
 from fl.causes import Cause
 from fl.data.access import DataAccess
-from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, NotNowError, RefusedError
+from fl.flower.node_config import key_of, replaced
 from fl.policy.loader import Policy
 from fl.projects import manifest, script
 from fl.protocol.approval import MAX_PROBE_INTERVAL_S
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
-
-DATA_KEYS = ("data-dir", "task-rename", "data-access")
-"""The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
 PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
 _UNMASKED_APP = "the site's policy sets secagg.required, but the app masks nothing; add secagg_mod to its ClientApp"
@@ -55,16 +52,9 @@ class Admission:
 
     def node_config(self, current: Mapping[str, Any]) -> dict[str, Any]:
         """Return the task's node config, given that of the run's previous task or its first one."""
-        if self.access == DataAccess() and "data-access" not in current:
+        if self.access == DataAccess() and key_of("access") not in current:
             return dict(current)
-        config = {key: value for key, value in current.items() if key not in DATA_KEYS}
-        if self.dataset.path is not None:
-            config["data-dir"] = str(self.dataset.path)
-        if self.dataset.task != SiteTask():
-            config["task-rename"] = self.dataset.task.encode()
-        if self.access != DataAccess():
-            config["data-access"] = self.access.encode()
-        return config
+        return replaced(current, data_dir=self.dataset.path, task=self.dataset.task, access=self.access)
 
 
 def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:

@@ -34,7 +34,7 @@ from edge.site_file import SiteFile
 from edge.spool import studies
 from edge.status.usage import Usage
 from fl.errors import FLError, RefusedError, StorageError
-from fl.flower.node import INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
+from fl.flower.node_config import NodeConfig, replaced
 from fl.flower.records import (
     RunFileJob,
     read_keep_loaded,
@@ -80,6 +80,8 @@ class TaskPermit:
         """``None`` until the task is admitted."""
         self.node_config: Mapping[str, object] = {}
         """The admitted task's node config, with its dataset."""
+        self.data_dir: Path | None = None
+        """The dataset's path in ``node_config``."""
         self.reuse = reuse.Reuse()
         """Whether the admitted task may share a process."""
         self.grant: Grant | None = None
@@ -152,8 +154,10 @@ class TaskPermit:
         self.hides_rows = not policy.shows_row_numbers
         node_config = self._node_config_for(app, admission, previous_node_config)
         self.node_config = node_config
+        config = NodeConfig.read(node_config)
+        self.data_dir = config.data_dir
         if not self.request.is_builtin:
-            self.grant = self._grant_for(policy, admission, interpreter=node_config.get(INTERPRETER, ""))
+            self.grant = self._grant_for(policy, admission, interpreter=config.interpreter)
         if node_config == previous_node_config:
             return context
         return messages.with_node_config(context, node_config)
@@ -199,17 +203,18 @@ class TaskPermit:
         request = self.request
         node_config = admission.node_config(previous)
         if request.study.run:
-            node_config["run-name"] = request.study.run
-        for key in (INTERPRETER, PUBLIC_SEEDS, RUN_SECRET):  # the owner may have changed them since the previous task
-            node_config.pop(key, None)
+            node_config = replaced(node_config, run_name=request.study.run)
         environment = _script_of(app).get("environment")
-        if environment in self._site.environments:
-            node_config[INTERPRETER] = self._site.environments[str(environment)]
-        if request.is_run_file and self._site.public_seeds:
-            node_config[PUBLIC_SEEDS] = True
+        interpreter = self._site.environments[str(environment)] if environment in self._site.environments else ""
+        secret = None
         if request.is_run_file and not request.is_builtin:
-            node_config[RUN_SECRET] = run_secrets.of_request(self._home, self._site, request, admission.dataset.name)
-        return node_config
+            secret = bytes.fromhex(run_secrets.of_request(self._home, self._site, request, admission.dataset.name))
+        return replaced(  # also those that are unset, because the owner may have changed them since the previous task
+            node_config,
+            interpreter=interpreter,
+            has_public_seeds=request.is_run_file and self._site.public_seeds,
+            run_secret=secret,
+        )
 
     def _grant_for(self, policy: Policy, admission: Admission, *, interpreter: str) -> Grant:
         """Return the rights of custom code. No path may come from the context, which an app can change."""

@@ -54,8 +54,7 @@ class TaskStorage:
         self._configs = configs
         self._request = permit.request
         self._dataset = permit.admission.dataset.name
-        data_dir = permit.node_config.get("data-dir")
-        self._data_dir = Path(str(data_dir)) if data_dir else None
+        self._data_dir = permit.data_dir
 
     def app_state(self, store: Store) -> AppState | None:
         """Return the stored state of a resumable Flower app.

@@ -18,6 +18,7 @@ from fl.flower import records
 from fl.flower.error_location import allows_locations
 from fl.flower.grid import files
 from fl.flower.node import fingerprint_key, run_of, run_secret, secure_site_of, site_of, store_release
+from fl.flower.node_config import NodeConfig
 from fl.flower.wire.messages import file_named, with_file
 from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
@@ -122,8 +123,12 @@ def _answer(message: Message, context: Context) -> Reply:
         return Reply(site=site.id, request=job.request, failure=failure)
 
     worker = _worker_for(message, context, task, training, site)
-    ranks = int(context.node_config.get("fedfleet-ranks", 1))
-    with rank_processes.allowed(ranks), loaded_parts.using(kept), sent_base.admitting(files.attached_base()):
+    ranks = NodeConfig.read(context.node_config).ranks
+    with (
+        rank_processes.allowed(1 if ranks is None else ranks),
+        loaded_parts.using(kept),
+        sent_base.admitting(files.attached_base()),
+    ):
         return worker.answer(job.request, arrays, payload, state)
 
 

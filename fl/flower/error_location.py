@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from flwr.app import Context
 
 from fl import disclosure
 from fl.errors import FLError
+from fl.flower.node_config import NodeConfig
 from fl.policy.owner_policy import OwnerPolicy
 
 
 def allows_locations(context: Context) -> bool:
     """Whether the site's policy is readable and does not require differential privacy."""
-    directory = context.node_config.get("secagg-dir")
     try:
-        policy = OwnerPolicy.read(Path(str(directory)) if directory else None)
+        policy = OwnerPolicy.read(NodeConfig.read(context.node_config).secagg_dir)
     except FLError:
         return False
     return not policy.needs_noise

@@ -1,10 +1,6 @@
 """Reads a site's identity and settings from Flower's ``Context``, for the ClientApp and the mods.
 
-The keys of ``node_config`` are ``site`` (its id), ``data-dir`` (its data), ``partition-id`` and ``num-partitions`` (for
-simulated sites without their own data), ``secagg-dir`` (its secure aggregation keys, see ``fl.worker.secagg``),
-``task-rename`` (its column names, see ``fl.data.column_mapping``), ``data-access`` (see ``fl.data.access``),
-``fedfleet-ranks`` (the processes of data-parallel training; 0 is one for each GPU), ``run-name`` (the centre's name
-for the run) and ``fedfleet-run-secret`` (see ``edge.runner.state.run_secrets``).
+``fl.flower.node_config`` has the entries of ``node_config``, except for Flower's own partition.
 """
 
 from __future__ import annotations
@@ -12,20 +8,17 @@ from __future__ import annotations
 import hmac
 import json
 from collections.abc import Mapping, MutableMapping
-from pathlib import Path
 from typing import cast
 
 from flwr.app import ConfigRecord, Context
 
 from fl.config import load, to_dict
-from fl.data.access import DataAccess
-from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
+from fl.flower.node_config import NodeConfig
 from fl.protocol.release import Release
 from fl.secagg.storage import IDENTITY
 from fl.system.standalone.fedfleet_generators import subkey
 from fl.tasks.base import Site
-from fl.tasks.runtime.work_directory import NODE_CONFIG_KEY as WORK_DIR
 from fl.worker.secagg import SecureSite
 
 RECORD, RELEASE = "secagg", "fedfleet.release"
@@ -35,42 +28,35 @@ STAGE_RECORD, STEP = "fedfleet.secagg", "step"
 """A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.
 They are here because the runner reads them, and importing ``fl.flower.secagg`` loads the server side."""
 
-INTERPRETER = "fedfleet-interpreter"
-"""The key of ``node_config`` with the interpreter of a script's environment."""
-RUN_SECRET = "fedfleet-run-secret"  # noqa: S105  # a key's name
-PUBLIC_SEEDS = "fedfleet-public-seeds"
-"""The key of ``node_config`` that is true if the site's ``site.toml`` has ``public_seeds``."""
-
 
 def site_of(context: Context) -> Site:
     """Return the site that the node's ``node_config`` describes."""
-    config = context.node_config
-    data_dir = config.get("data-dir")
-    access = DataAccess.decode(str(config["data-access"])) if "data-access" in config else DataAccess()
+    config = NodeConfig.read(context.node_config)
     return Site(
-        id=str(config.get("site", f"node-{context.node_id}")),
-        data_dir=Path(str(data_dir)) if data_dir else None,
-        partition_id=int(config.get("partition-id", 0)),
-        num_partitions=int(config.get("num-partitions", 1)),
-        task=SiteTask.decode(str(config["task-rename"])) if "task-rename" in config else SiteTask(),
-        access=access,
-        work_dir=Path(str(config[WORK_DIR])) if config.get(WORK_DIR) else None,
-        _interpreter=str(config.get(INTERPRETER, "")),
+        id=f"node-{context.node_id}" if config.site is None else config.site,
+        data_dir=config.data_dir,
+        partition_id=int(context.node_config.get("partition-id", 0)),
+        num_partitions=int(context.node_config.get("num-partitions", 1)),
+        task=config.task,
+        access=config.access,
+        work_dir=config.work_dir,
+        _interpreter=config.interpreter,
     )
 
 
 def run_of(context: Context) -> str:
     """Return the run's name if the runner has passed it, and otherwise Flower's id of the run."""
-    return str(context.node_config.get("run-name") or context.run_id)
+    return NodeConfig.read(context.node_config).run_name or str(context.run_id)
 
 
 def secure_site_of(context: Context) -> SecureSite | None:
     """Return the site's secure aggregation state, or ``None`` if ``secagg-dir`` is not set."""
-    if not (directory := context.node_config.get("secagg-dir")):
+    config = NodeConfig.read(context.node_config)
+    if config.secagg_dir is None:
         return None
     context.state.setdefault(RECORD, ConfigRecord())  # the site keeps it between the messages of a run
     memory = cast(MutableMapping[str, bytes], context.state.config_records[RECORD])
-    return SecureSite(Path(str(directory)), memory, has_public_rounding=context.node_config.get(PUBLIC_SEEDS) is True)
+    return SecureSite(config.secagg_dir, memory, has_public_rounding=config.has_public_seeds)
 
 
 def fingerprint_key(context: Context) -> bytes:
@@ -83,17 +69,15 @@ def run_secret(context: Context, task: Mapping[str, object], split: str) -> byte
 
     A plain SuperNode has no runner to pass one, and derives it from its identity key.
     """
-    secret = b""
-    if RUN_SECRET in context.node_config:
-        secret = bytes.fromhex(str(context.node_config[RUN_SECRET]))
-    elif ":" in str(task.get("name")):
-        secret = _from_identity(context, b"fedfleet random generators")
+    secret = NodeConfig.read(context.node_config).run_secret
+    if secret is None:
+        secret = _from_identity(context, b"fedfleet random generators") if ":" in str(task.get("name")) else b""
     return secret and subkey(secret, json.dumps(task, sort_keys=True, default=repr), split)
 
 
 def _from_identity(context: Context, purpose: bytes) -> bytes:
-    directory = context.node_config.get("secagg-dir")
-    if not directory or not (key := Path(str(directory), IDENTITY)).is_file():
+    directory = NodeConfig.read(context.node_config).secagg_dir
+    if not directory or not (key := directory / IDENTITY).is_file():
         return b""
     return hmac.digest(key.read_bytes(), purpose, "sha256")
 

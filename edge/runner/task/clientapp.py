@@ -34,6 +34,7 @@ from fl.flower import records
 from fl.flower.error_location import with_allowed_location
 from fl.flower.grid import files
 from fl.flower.node import RELEASE, read_release
+from fl.flower.node_config import NodeConfig, key_of
 from fl.flower.records import RunFileJob
 from fl.flower.wire import messages, moved
 from fl.flower.wire.apps import LoadError, clientapp_of, load_object
@@ -50,7 +51,6 @@ from fl.tasks.runtime import work_directory
 from fl.tasks.runtime.file_changes import metadata_digest
 
 OBJECT = "object/"
-SECAGG_KEY = "secagg-dir"
 _DETAILS = "details"
 """The entry of an output file with the facts of an error reply; see ``Reason.details``."""
 _MAX_DETAILS_BYTES = 1024
@@ -291,16 +291,15 @@ def write_input(writer: task_file.Writer, task: Task, context: bytes, folder: st
         writer.add("folder", folder.encode())
 
 
-def read_node_config(received: Path) -> Mapping[str, object]:
+def read_node_config(received: Path) -> NodeConfig:
     """Return the node config in a finished input file."""
     context = next(content for name, content in task_file.read(received) if name == "context")
-    return messages.context_from_bytes(context).node_config
+    return NodeConfig.read(messages.context_from_bytes(context).node_config)
 
 
 def data_directory(received: Path) -> Path | None:
     """Return the path of the dataset that a finished input file names."""
-    directory = read_node_config(received).get("data-dir")
-    return Path(str(directory)) if directory else None
+    return read_node_config(received).data_dir
 
 
 def data_version(directory: Path | None) -> str | None:
@@ -344,7 +343,7 @@ def answer(
     """
     context, message, folder = _read_input(received)
     # Confined code has a copy of the masking identity, whose path replaces the site's during this task.
-    original = {key: value for key, value in context.node_config.items() if secagg and key == SECAGG_KEY}
+    original = {key: value for key, value in context.node_config.items() if secagg and key == key_of("secagg_dir")}
     context.node_config.update(dict.fromkeys(original, str(secagg)))
 
     def write(reply: Message) -> None:
@@ -455,9 +454,9 @@ def _read_input(received: Path) -> tuple[Context, Message, str]:
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
     context = messages.context_from_bytes(pieces.pop("context"))
-    context.node_config.pop(work_directory.NODE_CONFIG_KEY, None)  # of the run's previous task
+    context.node_config.pop(key_of("work_dir"), None)  # of the run's previous task
     if (work := work_directory.link_beside(received)).is_symlink():
-        context.node_config[work_directory.NODE_CONFIG_KEY] = str(work.readlink() / work_directory.FILES)
+        context.node_config.update(NodeConfig(work_dir=work.readlink() / work_directory.FILES).entries())
     folder = pieces.pop("folder", b"").decode()
     contents = {name.removeprefix(OBJECT): pieces.pop(name) for name in list(pieces)}
     if objects_path(received).exists():

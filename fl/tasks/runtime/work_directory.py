@@ -20,8 +20,6 @@ from fl.tasks.runtime.file_changes import metadata_digest
 FILES = "files"
 BASELINE = "baseline"
 VERSION = "data-version"
-NODE_CONFIG_KEY = "fedfleet-work-dir"
-"""The key of a Flower app's ``node_config`` with the path of ``FILES``."""
 
 
 def renew(root: Path, data: Path | None) -> bool:

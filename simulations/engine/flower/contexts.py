@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import Context, RecordDict, UserConfig
 
 from fl.errors import ConfigError
-from fl.tasks.runtime import work_directory
+from fl.flower.node_config import NodeConfig
 from simulations.engine.flower.keys import Keys
 from simulations.engine.flower.records import copy_context
 
@@ -88,5 +88,5 @@ class Contexts:
         if self._work:
             directory = self._work / str(partition)
             directory.mkdir(exist_ok=True)
-            node_config[work_directory.NODE_CONFIG_KEY] = str(directory)
+            node_config.update(NodeConfig(work_dir=directory).entries())
         return Context(self._run_id, node_id, node_config, RecordDict(), dict(self._run_config))

@@ -10,6 +10,8 @@ from pathlib import Path
 
 from flwr.app import UserConfig
 
+from fl.flower.node_config import NodeConfig
+
 RUN_CONFIG_KEY = "secagg"
 """The run config key that ``fl run start`` sets to the directory of the server's keys."""
 
@@ -29,7 +31,7 @@ class Keys:
     def node_config(self, partition: int) -> UserConfig:
         """Return the entries that ``secagg_mod`` needs at a site."""
         name = self.names[partition]
-        return {"site": name, "secagg-dir": str(self.directory / name)}
+        return {**NodeConfig(site=name, secagg_dir=self.directory / name).entries()}
 
 
 @contextlib.contextmanager

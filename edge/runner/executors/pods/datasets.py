@@ -66,5 +66,4 @@ def _mounts_of(mounts: Mapping[str, str], path: PurePosixPath) -> list[Mount]:
 
 def access_of(message_file: Path) -> DataAccess:
     """Return the owner's restrictions from the node config in a task's input file."""
-    encoded = clientapp.read_node_config(message_file).get("data-access")
-    return DataAccess.decode(str(encoded)) if encoded else DataAccess()
+    return clientapp.read_node_config(message_file).access

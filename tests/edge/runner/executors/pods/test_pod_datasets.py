@@ -22,6 +22,7 @@ from edge.runner.task import clientapp
 from edge.runner.task.outcome import MessageCancelledError
 from fl.config import load
 from fl.data.access import DataAccess
+from fl.data.column_mapping import SiteTask
 from fl.errors import NotNowError, RefusedError, StorageError
 from fl.flower.wire import messages
 from fl.link import task_file
@@ -184,7 +185,8 @@ def run(cluster, tables, tmp_path):
     def run(path, access, beat=lambda: None):
         received, answered = tmp_path / "received.parcel", tmp_path / "answered.parcel"
         answered.unlink(missing_ok=True)
-        node_config = {"data-dir": path or "", "task-rename": "mapping", "data-access": access.encode()}
+        mapping = SiteTask(rename={"age": "Alder"}).encode()
+        node_config = {"data-dir": path or "", "task-rename": mapping, "data-access": access.encode()}
         write_message(received, app.digest, node_config)
         move_objects_to_object_file(received)
         outcome = executor.run(Execution(app, received, answered, beat=beat, dataset_path=path and Path(path)))
