@@ -21,7 +21,8 @@ from fl.errors import ConfigError, FLError, JournalError, RunError
 from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
 from fl.protocol.port import Failure
-from fl.protocol.tags import Tag, has_tag, with_tag
+from fl.protocol.tags import Tag, with_tag
+from fl.protocol.texts import FAULTS
 from fl.system.files import state_directory, write_atomic
 from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED, UNCHECKED_CONTENT, has_same_test_set
 from fl.tasks.weights import adapters, weight_files
@@ -293,7 +294,8 @@ def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]
     return lines
 
 
-def failure_of_problems(problems: Iterable[object]) -> Failure:
-    """Return the failure of a site whose data check reports these problems."""
-    reason = "; ".join(map(str, problems))
-    return Failure(code="task_failed", reason=reason, cause=Cause.FAULT if has_tag(reason, Tag.FAULT) else None)
+def failure_of_problems(report: Mapping[str, Any], key: str) -> Failure:
+    """Return the failure of a site whose data check reports problems under this key."""
+    faults = report.get(FAULTS)
+    is_fault = isinstance(faults, list | tuple) and key in faults
+    return Failure(code="task_failed", reason="; ".join(map(str, report[key])), cause=Cause.FAULT if is_fault else None)

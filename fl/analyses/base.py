@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NoReturn
 
 import numpy.typing as npt
 
-from fl import disclosure
 from fl.analyses import coverage, evaluation
 from fl.analyses.codec import Field
 from fl.analyses.controlled_cells import Cell
@@ -30,6 +29,7 @@ from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.data.summary import DataSummary, format_error
+from fl.tasks.data.survey import Problems
 from fl.tasks.shards import Part
 
 if TYPE_CHECKING:
@@ -260,7 +260,9 @@ class Analysis(TableOptions, SelfEvaluating):
             if not (survey.refused or site.secret or site.access.is_lenient):
                 self.read(site)
         except TaskError as err:
-            return dataclasses.replace(survey, refused=(disclosure.redact_error(err),))
+            problems = Problems()
+            problems.add(err)
+            return dataclasses.replace(survey, refused=problems.texts, _faults=problems.faults)
         return survey
 
     def data_summary(self, site: Site) -> DataSummary:

@@ -227,8 +227,15 @@ class Study(Analysis):
 
     def survey(self, site: Site) -> Survey:
         survey = self.source().survey(site)
-        refused = (reason for part in self._parts().values() for reason in part.survey(site).refused)
-        return dataclasses.replace(survey, refused=survey.refused or tuple(dict.fromkeys(refused)))
+        if survey.refused:
+            return survey
+        refused: dict[str, None] = {}
+        faults: list[str] = []
+        for part in self._parts().values():
+            of_part = part.survey(site)
+            refused |= dict.fromkeys(of_part.refused)
+            faults += of_part._faults
+        return dataclasses.replace(survey, refused=tuple(refused), _faults=tuple(faults))
 
     def data_summary(self, site: Site) -> DataSummary:
         parts = {name: part.data_summary(site) for name, part in self._parts().items()}

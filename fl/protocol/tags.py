@@ -18,8 +18,6 @@ import re
 class Tag(enum.StrEnum):
     """What a text is about. The names are stored, and never change."""
 
-    FAULT = enum.auto()
-    """A problem in a data check's report that comes from a ``FaultError``."""
     OFFLINE = enum.auto()
     """Why a query's result lacks a site."""
     TRAINING_WINDOW = enum.auto()
@@ -65,7 +63,6 @@ class Tag(enum.StrEnum):
 
 _WORDING = {
     Tag.TRAINING_WINDOW: r"outside hours\.|training window",
-    Tag.FAULT: r"the result would be wrong: ",
     Tag.OFFLINE: r"^(was offline|is not online)$",
     Tag.UNWRITABLE: r"cannot write",
     Tag.AWAITS_LIMITS: r"^the owner's limits: ",

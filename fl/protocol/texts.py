@@ -10,6 +10,8 @@ from fl.protocol.port import Reply
 
 PROBLEMS = ("unreadable", "refused")
 """The lists of problems in the report of a data check."""
+FAULTS = "faults"
+"""The key of that report with those of ``PROBLEMS`` that contain a ``FaultError``; absent if none does."""
 
 
 def texts_of(reply: Reply) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from fl.config import to_dict
+from fl.protocol.texts import FAULTS, PROBLEMS
 from fl.queries import suppression
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site, Task
@@ -45,6 +46,8 @@ class Readiness:
             "unreadable": [*survey.unreadable, *too_few],
             "refused": [*survey.refused, *([] if self._is_analysis and survey._excluded else too_few)],
         }
+        if faults := [key for key in PROBLEMS if any(text in survey._faults for text in report[key])]:
+            report[FAULTS] = faults
         if survey._excluded:
             report["criteria"] = len(survey._excluded)
         if site.access.min_cell > 1:

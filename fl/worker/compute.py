@@ -19,6 +19,7 @@ from fl.protocol import operations, round_metrics
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import Request
 from fl.protocol.tags import Tag, with_tag
+from fl.protocol.texts import FAULTS
 from fl.queries import Readiness
 from fl.queries.suppression import People, counting_people, suppress_evaluation, suppress_sums
 from fl.secagg.clipping_flags import MAX_CLIP
@@ -142,6 +143,7 @@ def _check_data(job: WorkerJob, with_counts: bool) -> Result:
     report = check.answer(job.task, site, job.policy.data)
     if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
+        report.pop(FAULTS, None)
     if min_cell := analysis_checks.output_control(job):
         report[operations.OUTPUT_CONTROL] = min_cell
     may_read = not (report["refused"] or request_checks.hides_records(job))

@@ -45,7 +45,7 @@ from fl.protocol.operations import (
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
-from fl.protocol.texts import redacted
+from fl.protocol.texts import FAULTS, redacted
 from fl.protocol.time_parts import IS_RESUMED
 from fl.queries.base import HEAD
 from fl.queries.evaluation import Evaluation
@@ -395,6 +395,7 @@ def _count_query(job: WorkerJob, rule: Rule, exact: Result) -> None:
         options = {"task": type(job.task).__name__, "dataset": job.site.access.dataset, "options": to_dict(job.task)}
         # A check that is repeated after the owner has allowed its analysis is the same check.
         report = {**exact.report, "refused": [text for text in exact.report["refused"] if text != exact.withheld]}
+        report.pop(FAULTS, None)  # it follows from the texts, and the ledger stores a digest of the rest
         data.count_check(options, report, job.directory / LEDGER)
 
 

@@ -375,8 +375,8 @@ class Analytics:
         with_counts = bool(section and section.counts in (None, "exact") and not self._config.secagg)
         operation = CheckData(with_counts=with_counts) if needs else Ping()
         for reply in self.aggregator.ask(operation, asked, answers.without):
-            if needs and (problems := reply.report.get(needs)):
-                failure = failure_of_problems(problems)
+            if needs and reply.report.get(needs):
+                failure = failure_of_problems(reply.report, needs)
                 self.aggregator.exclude(reply, failure, answers.without)
             else:
                 answers.ready[reply.site] = reply.report

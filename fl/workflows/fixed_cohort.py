@@ -77,8 +77,8 @@ class FixedCohortRunner(Runner):
         def check(sites: Sequence[str]) -> Sequence[str]:
             for reply in self._aggregator.ask(CheckData(with_counts=False), sites, excluded):
                 self._checks[reply.site] = reply
-                if problems := reply.report.get("refused"):
-                    failure = failure_of_problems(problems)
+                if reply.report.get("refused"):
+                    failure = failure_of_problems(reply.report, "refused")
                     self._aggregator.exclude(reply, failure, excluded)
             if not excluded.keys().isdisjoint(sites):
                 sites = [site for site in sites if site not in excluded]

@@ -8,7 +8,6 @@ from typing import TypeVar
 
 import numpy as np
 
-from fl import disclosure
 from fl.arrays import F64
 from fl.data import tables
 from fl.data.holdout import holdout_of
@@ -19,7 +18,7 @@ from fl.tasks.builtin.filter_coding import find_miscoded
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.data import survey_scope
-from fl.tasks.data.survey import Column, Survey
+from fl.tasks.data.survey import Column, Problems, Survey
 
 T = TypeVar("T")
 NO_YES = ("no", "yes")
@@ -32,20 +31,19 @@ def columns_of(task: TabularData) -> tuple[Column, ...]:
 
 def survey(task: TabularData, site: Site) -> Survey:
     """Read the table as a run would, but continue after each error, so that all errors are reported."""
-    refused: list[str] = []
+    problems = Problems()
 
     def attempt(read: Callable[[], T]) -> T | None:
         try:
             return read()
         except TaskError as err:
-            if (reason := disclosure.redact_error(err)) not in refused:
-                refused.append(reason)
+            problems.add(err)
             return None
 
     columns = columns_of(task)
     found = attempt(lambda: task.read_table(site))
     if found is None:
-        return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
+        return Survey(columns=columns, unreadable=problems.texts, refused=problems.texts, _faults=problems.faults)
     table, site_rows = found
     readable: dict[str, F64] = {}
     for column in columns:
@@ -56,7 +54,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     keys_N = attempt(lambda: table.keys(key)) if key else None
     meets = attempt(lambda: task._meets(table))
     miscoded = attempt(partial(find_miscoded, task, table, site_rows, site)) or {}
-    unreadable = tuple(refused)
+    unreadable = problems.texts
     for name in task.columns:
         if name in readable:
             attempt(partial(task.check_missing, table, name, readable[name]))
@@ -66,7 +64,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     omits_test_set = survey_scope.is_training_only.get() or not holdout_of(site.split).is_default
     if omits_test_set and not site.secret:
         if parts is None:
-            return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
+            return Survey(columns=columns, unreadable=problems.texts, refused=problems.texts, _faults=problems.faults)
         site_rows = parts["training" if len(parts["training"]) else "evaluation"]
     site_rows, excluded = row_filter.narrow(site_rows, meets or (), keys_N)
     groups = None if keys_N is None else keys_N[site_rows]
@@ -77,7 +75,8 @@ def survey(task: TabularData, site: Site) -> Survey:
         columns=columns,
         values={name: values[site_rows] for name, values in readable.items()},
         unreadable=unreadable,
-        refused=tuple(refused),
+        refused=problems.texts,
+        _faults=problems.faults,
         _excluded=excluded,
         _miscoded=tuple(miscoded.values()),
     )

@@ -19,7 +19,7 @@ from fl import disclosure
 from fl.arrays import F64, I64
 from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.tasks.data import batches
 from fl.tasks.data.loading import loaders
 
@@ -61,6 +61,8 @@ class Survey:
     """Redacted errors of the columns that cannot be read; they may leave the site."""
     refused: tuple[str, ...] = ()
     """Redacted errors that would exclude the site from a run."""
+    _faults: tuple[str, ...] = ()
+    """Those of the redacted errors that come from a ``FaultError``, which ends a run."""
     _excluded: tuple[tuple[int, int], ...] = ()
     """The rows and people that each criterion of ``task.filter`` excluded."""
     _miscoded: tuple[DataWarning, ...] = ()
@@ -96,6 +98,23 @@ class Survey:
         )
 
 
+@dataclasses.dataclass(slots=True)
+class Problems:
+    """Collects the redacted errors of a survey, each once."""
+
+    texts: tuple[str, ...] = ()
+    faults: tuple[str, ...] = ()
+    """Those that come from a ``FaultError``."""
+
+    def add(self, err: Exception) -> None:
+        """Redact an error, and add it."""
+        text = disclosure.redact_error(err)
+        if text not in self.texts:
+            self.texts += (text,)
+        if isinstance(err, FaultError):
+            self.faults += (text,)
+
+
 def _numbers(column: Any, name: object) -> F64:
     with contextlib.suppress(TypeError, ValueError):  # their messages quote a value
         values_N = np.asarray(column, np.float64)
@@ -109,13 +128,14 @@ def survey(task: DataSource, site: Site) -> Survey:
     """Survey a site's class labels, if each example has one; this works for any task."""
     from fl.tasks.data.class_counts import classes_and_people, count
 
-    rows, counts, refused = 0, np.zeros(0, np.int64), []
+    rows, counts = 0, np.zeros(0, np.int64)
+    problems = Problems()
     for purpose in ("training", "evaluation"):
         try:
             dataset = loaders.read(task, site, purpose)
             rows += batches.count(dataset, f"site {site.id}", purpose, may_be_empty=purpose == "evaluation")
         except Exception as err:  # a researcher's task may raise anything
-            refused.append(disclosure.redact_error(err))
+            problems.add(err)
             continue
         if not len(dataset):
             continue
@@ -124,8 +144,8 @@ def survey(task: DataSource, site: Site) -> Survey:
         except TaskError:
             continue  # not a classification task: report only the number of rows
         counts = found + (counts if len(counts) == len(found) else 0)
-    if refused:
-        return Survey(rows=rows, unreadable=tuple(dict.fromkeys(refused)), refused=tuple(dict.fromkeys(refused)))
+    if problems.texts:
+        return Survey(rows=rows, unreadable=problems.texts, refused=problems.texts, _faults=problems.faults)
     if not len(counts):
         return Survey(rows=rows)
     named = tuple(map(str, getattr(task, "classes", ())))

@@ -9,9 +9,9 @@ from torch import nn
 from torch.nn import functional
 
 import fl
+from fl.causes import Cause
 from fl.errors import FLError, TaskError
 from fl.protocol.operations import Initialise, Train
-from fl.protocol.tags import Tag, has_tag
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.user_code import outline
@@ -118,9 +118,10 @@ def test_minimum_counts_and_the_egress_log_use_the_examples(tmp_path):
 
 @pytest.mark.parametrize("weight", [0, 1.5, float("nan"), None, 10**10])
 def test_an_invalid_weight_is_refused(tmp_path, weight):
-    reason = ask(tmp_path, inline(site_weight=lambda data: weight)).failure.reason
+    failure = ask(tmp_path, inline(site_weight=lambda data: weight)).failure
+    reason = failure.reason
     assert "whole number" in reason
-    assert has_tag(reason, Tag.FAULT)
+    assert failure.cause is Cause.FAULT
 
 
 def test_equal_time_refuses_a_stated_weight_before_the_run(tmp_path):

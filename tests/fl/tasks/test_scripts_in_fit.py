@@ -9,11 +9,11 @@ from torch.utils.data import DataLoader
 
 import fl
 from edge.owner.egress.export import TABLE_COLUMNS, table_row
+from fl.causes import Cause
 from fl.data import data_warnings
 from fl.errors import RunError
 from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Train
-from fl.protocol.tags import Tag, has_tag
 from fl.tasks import Site
 from fl.tasks.data.loading import loaders, uncounted
 from fl.tasks.interface.training import TrainingConfig
@@ -157,8 +157,9 @@ UNCOUNTABLE = {
 
 @pytest.mark.parametrize("source", UNCOUNTABLE.values(), ids=UNCOUNTABLE)
 def test_a_length_that_is_no_count_is_refused_unless_the_task_states_its_weight(source):
-    reason = answer(returning(source)).failure.reason
-    assert has_tag(reason, Tag.FAULT)
+    failure = answer(returning(source)).failure
+    reason = failure.reason
+    assert failure.cause is Cause.FAULT
     assert uncounted.TRAINING in reason
     assert "site_weight" in reason
     stated = answer(returning(source, states_weight=True))

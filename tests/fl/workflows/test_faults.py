@@ -7,9 +7,12 @@ from torch.utils.data import TensorDataset
 
 import fl
 from fl import disclosure
+from fl.aggregation.data_checks import failure_of_problems
+from fl.causes import Cause
 from fl.data import data_warnings
 from fl.errors import FaultError, RunError
-from fl.protocol.tags import Tag, has_tag
+from fl.queries import Readiness
+from fl.tasks.base import Site
 
 
 class Faulty(fl.Task):
@@ -51,6 +54,15 @@ def test_the_centre_gets_only_the_kind_of_fault_and_its_key():
         data_warnings.refuse("row 7 holds 4711", public="a row is wrong", hint="set task.x")
 
     sent = disclosure.public(caught.value)
-    assert has_tag(sent, Tag.FAULT)
+    assert disclosure.public_cause(caught.value) is Cause.FAULT
     assert "4711" not in sent
     assert "4711" in disclosure.private(caught.value)
+
+
+@pytest.mark.parametrize("key", ["unreadable", "refused"])
+def test_a_data_check_states_a_fault_in_a_field(key):
+    report = Readiness(with_numbers=False).answer(Faulty(), Site("site-2"), policy=None)
+    assert failure_of_problems(report, key).cause is Cause.FAULT
+
+    for faults in ([], None, key, {key: True}, ["other"]):
+        assert failure_of_problems(report | {"faults": faults}, key).cause is None
