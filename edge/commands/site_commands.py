@@ -56,7 +56,7 @@ def status(
     from edge.serving import owner
     from edge.serving.summary import serving_summary
     from fl.config.records import as_record
-    from fl.link.waits import kind_of
+    from fl.system.files import disk
 
     document = status_now(home_of(home))  # the JSON output has exactly the keys that the link wrote
     report = as_record(SiteStatus, document)
@@ -64,7 +64,7 @@ def status(
     facts = document | {"serving": serving.as_dict() if serving else None}
     cells = [] if as_json else rows(report, time.time()) + owner.summary_rows(serving)
     print_rows(facts, ("", ""), cells, as_json=as_json)
-    return 0 if report.state == "connected" and kind_of(report.waits_for) != "space" else 4
+    return 0 if report.state == "connected" and not disk.is_full(home_of(home).path) else 4
 
 
 def selftest(

@@ -36,7 +36,6 @@ from fl.link.chunks import stub_of
 from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol import handshake
 from fl.protocol.revocation import METADATA as REVOKED
-from fl.protocol.tags import Tag, has_tag
 from fl.system.backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -56,6 +55,10 @@ REFUSAL_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICA
 
 class LostError(UnreachableError):
     """There is no connection to the centre, or it was lost. The call can be retried."""
+
+
+class _DuplicateError(RefusedError):
+    """The centre refuses this machine, because another one has the site's identity."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -93,6 +96,10 @@ class Channel:
         """Why this site refuses the centre to which it is connected; empty if it does not."""
         self.message = ""
         """The centre's message for the site's owner."""
+        self.has_duplicate = False
+        """Whether that message warns of another machine with this site's identity."""
+        self._is_duplicate = False
+        """Whether the centre refuses this machine, because another with the site's identity was connected first."""
         self.clock_offset_s = 0.0
         """The centre's clock minus this site's, estimated at the handshake and checked with each report."""
         self.last_contact_s = 0.0
@@ -135,7 +142,7 @@ class Channel:
                     await self._wait_until_lost()
                     delay_s = self._backoff_s(0)
                 except RefusedError as err:
-                    self._set_refused(err.message)
+                    self._set_refused(err.message, is_duplicate=isinstance(err, _DuplicateError))
                     longest_s = min(REFUSED_RETRY_S, 2 * self.site.longest_backoff_s)
                     turn, delay_s = turn + 1, longest_s * JITTER.uniform(0.5, 1)
                 except FLError as err:
@@ -207,6 +214,8 @@ class Channel:
         if reply.message != self.message and reply.message:
             log.warning("%s", reply.message)
         self.message = reply.message
+        self.has_duplicate = isinstance(reply, link_pb2.ReportReply) and reply.has_duplicate
+        self._is_duplicate = False
         self.roster_version = reply.roster_version
         self.releases_version = reply.releases_version
         self.stored_marks = reply.ledger_marks
@@ -231,10 +240,11 @@ class Channel:
         if not sent_s - 1 <= centre_s - self.clock_offset_s <= now_s + 1:
             self.clock_offset_s = centre_s - (sent_s + now_s) / 2
 
-    def _set_refused(self, reason: str) -> None:
+    def _set_refused(self, reason: str, *, is_duplicate: bool = False) -> None:
         if self.refused != reason:
             self._log(f"the centre refuses this site: {reason}")
         self.refused, self.wait_reason = reason, "this site is refused"
+        self._is_duplicate = is_duplicate
 
     def _backoff_s(self, failures: int) -> float:
         return backoff_s(failures, FIRST_BACKOFF_S, self.site.longest_backoff_s) * JITTER.uniform(0.5, 1)
@@ -263,9 +273,11 @@ class Channel:
                 connection = await self._handshake(address, name)
             except grpc.aio.AioRpcError as err:
                 if err.code() in REFUSAL_CODES:
-                    if REVOKED in tuple(err.trailing_metadata() or ()):  # only the pinned centre can send metadata
+                    metadata = tuple(err.trailing_metadata() or ())  # only the pinned centre can send any
+                    if REVOKED in metadata:
                         revocation.note_revoked(self.home)
-                    raise RefusedError(err.details() or "the centre gave no reason") from err
+                    error = _DuplicateError if waits.DUPLICATE_METADATA in metadata else RefusedError
+                    raise error(err.details() or "the centre gave no reason") from err
                 pinned = read_authorities(self.home)
                 diagnosis = await asyncio.to_thread(diagnose, err, self.site, address, name, authorities=pinned)
                 reasons.append(diagnosis.reason)
@@ -293,7 +305,7 @@ class Channel:
         )
         sent_s = time.time()
         try:
-            metadata = ((waits.DUPLICATE_KEY, "1"),) if has_tag(self.refused, Tag.DUPLICATE) else None
+            metadata = (waits.DUPLICATE_METADATA,) if self._is_duplicate else None
             hello = await stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
         except BaseException:
             await channel.close()

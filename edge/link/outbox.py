@@ -27,6 +27,7 @@ from fl.causes import Reason
 from fl.errors import FLError, JournalError, RefusedError, StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as link
+from fl.link.waits import GiveUp
 from fl.system.backoff import backoff_s
 from fl.system.files.digests import is_intact
 
@@ -105,6 +106,8 @@ class DirectOutbox:
         """Number of replies that the centre has received since the link started."""
         self.given_up: list[str] = []
         """Reasons for the most recently abandoned replies."""
+        self.given_up_causes: list[GiveUp] = []
+        """The cause of each."""
         self._replies: dict[str, _Reply] = {}
         self._stream: Stream | None = None
         self._stream_opened = asyncio.Event()
@@ -180,10 +183,11 @@ class DirectOutbox:
             asyncio.get_running_loop().call_later(RETRY_S * JITTER.uniform(0.5, 1), reply.resend.set)
             return
         if settlement.outcome == link.Settlement.REFUSED:
-            self._give_up(settlement.reason or "the centre refused it")
+            cause = GiveUp.NOT_NEEDED if settlement.is_unneeded else GiveUp.FAILED
+            self._give_up(settlement.reason or "the centre refused it", cause)
         elif settlement.outcome == link.Settlement.RECEIVED:
             if reply.failure:
-                self._give_up(reply.failure)
+                self._give_up(reply.failure, GiveUp.FAILED)
             else:
                 self.sent += 1
         self._remove(reply)
@@ -237,8 +241,9 @@ class DirectOutbox:
         self._inbox.settle(reply.message_id)
         reply.clearance.close()
 
-    def _give_up(self, reason: str) -> None:
+    def _give_up(self, reason: str, cause: GiveUp) -> None:
         self.given_up = [*self.given_up[-9:], reason]
+        self.given_up_causes = [*self.given_up_causes[-9:], cause]
         log.info("a reply was abandoned: %s", reason)
         self._on_change()
 

@@ -12,7 +12,7 @@ from edge.link.status import Status
 from edge.owner import egress
 from edge.owner.egress import site_pause
 from edge.request import SiteRequest
-from fl.causes import Reason
+from fl.causes import Reason, site_cause
 from fl.errors import NotNowError, RefusedError
 from fl.flower.wire import fleet
 from fl.flower.wire.messages import type_of
@@ -59,7 +59,7 @@ class PolicyCheck:
         until_s = refusal.until_s if isinstance(refusal, NotNowError) else None
         if until_s is not None:  # convert to the centre's clock
             until_s += self._centre.channel.clock_offset_s
-        self._status.refuse(refusal.message, pending.run_id, until_s)
+        self._status.refuse(refusal.message, pending.run_id, until_s, site_cause(refusal.cause))
         log.warning("a message of run %d is refused: %s", pending.run_id, refusal.message)
         reason = f"refused by the policy of site {self._status.site.id}: {refusal.message}"
         await asyncio.to_thread(

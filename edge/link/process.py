@@ -38,7 +38,7 @@ from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
 from edge.status import probe
 from fl import console
-from fl.causes import Reason
+from fl.causes import Reason, site_cause
 from fl.errors import FLError
 from fl.policy.reloading import PolicyFile
 from fl.system.logs import log_records
@@ -237,7 +237,7 @@ def _handle_notifications(
         if isinstance(refused := notification.get("refused"), str):
             until_s = notification.get("until_s")
             until_s = until_s + status.centre.channel.clock_offset_s if isinstance(until_s, int | float) else None
-            status.refuse(refused, int(notification.get("run", 0)), until_s)
+            status.refuse(refused, int(notification.get("run", 0)), until_s, site_cause(notification.get("cause")))
         if isinstance(reason := notification.get("pod_lost"), str):
             status.crash("task pod", f"was lost: {reason}", is_hang=bool(notification.get("is_hang")))
         if notification.keys() & {"pending", "crashes", "isolation", "pending_pod", "refused_images"}:

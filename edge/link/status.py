@@ -29,15 +29,16 @@ from edge.owner.egress.serving import ServingLog
 from edge.site_file import SiteFile
 from edge.spool import standby
 from edge.status import crashes, devices, isolation, pending_pod, refused_images
+from fl.causes import Cause
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.identity import describe_clock_skew
 from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
+from fl.link.waits import Wait
 from fl.policy import loss
 from fl.policy.site_tables import MIB
 from fl.protocol.pod_room import AWAITED
-from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.system.files import disk, write_atomic
 from fl.system.machine.clock import Jumps
 
@@ -57,7 +58,7 @@ RUN_LINGER_S = 30.0
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_RETAINED, FAILURES_RETAINED, PENDING_REPORTED = 50, 10, 20
-NO_SPACE = with_tag(f"{waits.SPACE}the disk of the state directory is full", Tag.AWAITS_SPACE)
+NO_SPACE = "disk space: the disk of the state directory is full"
 URGENT_KEYS = (
     "state",
     "waits_for",
@@ -140,7 +141,7 @@ class Status:
         if run_id == self._run_id:
             self._run_id = 0
 
-    def refuse(self, reason: str, run_id: int, until_s: float | None = None) -> None:
+    def refuse(self, reason: str, run_id: int, until_s: float | None = None, cause: Cause | None = None) -> None:
         """Count a refusal, and note until when it holds, if that is known."""
         before = self._refused.pop(reason, None)
         self._refused[reason] = Refused(
@@ -149,6 +150,7 @@ class Status:
             last_s=time.time(),
             run_id=run_id,
             until_s=until_s,
+            cause=cause,
         )
         while len(self._refused) > REFUSALS_RETAINED:
             del self._refused[next(iter(self._refused))]
@@ -206,35 +208,40 @@ class Status:
         Args:
             private: Whether to include details from the site's files, which only the owner may see.
         """
+        return self._wait(private=private)[1]
+
+    def _wait(self, *, private: bool) -> tuple[Wait, str]:
         channel = self.centre.channel
         if channel.centre_problem:
-            return f"an upgrade of the centre: {channel.centre_problem}"
+            return Wait.BLOCKED, f"an upgrade of the centre: {channel.centre_problem}"
         if channel.refused:
-            return with_tag(f"the centre to accept this site: {channel.refused}", Tag.AWAITS_CENTRE)
+            return Wait.CENTRE, f"the centre to accept this site: {channel.refused}"
         if channel.wait_reason:
-            return with_tag(f"the centre: {channel.wait_reason}", Tag.AWAITS_CENTRE)
+            return Wait.CENTRE, f"the centre: {channel.wait_reason}"
         if disk.is_full(self.home.path):
-            return NO_SPACE
+            return Wait.SPACE, NO_SPACE
         if data := mount_record.read(self.home).waits_for(private=private):
-            return data
+            return Wait.BLOCKED, data
         policy = self.centre.limits.policy
         policy.now()
         if policy.error:
-            return "a valid policy file" + (f": {policy.error}" if private else "")
+            return Wait.BLOCKED, "a valid policy file" + (f": {policy.error}" if private else "")
         closed = site_pause.REASON if site_pause.since_s(self.home) else ledger_guard.wait_reason(self.home)
         closed = closed or self.centre.limits.closed()
         if closed:
-            return with_tag(f"the owner's limits: {closed}", Tag.AWAITS_LIMITS)
+            return Wait.LIMITS, f"{waits.LIMITS}{closed}"
         if self.outbox.delayed:
-            return with_tag(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Tag.AWAITS_UPLOAD)
+            return Wait.UPLOAD, f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre"
         if time.time() - self.node_seen_s > 60:
-            return with_tag("the SuperNode to call", Tag.AWAITS_SUPERNODE)
+            return Wait.SUPERNODE, "the SuperNode to call"
         pod = pending_pod.read(self.home)
         awaited = pod.by_task or pod.by_reservation
         if private and awaited in AWAITED:  # the centre shows this with the run, because the site itself is healthy
-            return f"{AWAITED[awaited]}, for a task's pod"
+            return Wait.BLOCKED, f"{AWAITED[awaited]}, for a task's pod"
         found = devices.read(self.home, self.site)
-        return f"devices that the cluster lacks: {found.problem}" if found is not None and found.problem else ""
+        if found is not None and found.problem:
+            return Wait.BLOCKED, f"devices that the cluster lacks: {found.problem}"
+        return Wait.NOTHING, ""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the contents of ``status.json``. Times are Unix times on the site's clock."""
@@ -287,13 +294,16 @@ class Status:
         ends_s, pending = self.centre.limits.transfer_ends_s(), self._pending_studies(refresh=True)
         mib, gpu_minutes = policy.limits.mib_per_day, policy.limits.gpu_minutes_per_day
         reset_s = midnight_s(policy, self.centre.limits.clock()) + self.centre.channel.clock_offset_s
+        wait, waits_for = self._wait(private=False)
         return SiteReport(
-            waits_for=self.waits_for(),
+            waits_for=waits_for,
+            wait=wait,
             run_id=self.current_run_id,
             outbox_bytes=self.outbox.size_bytes if self.outbox.delayed else 0,
             transfer_ends_s=ends_s and round(ends_s + self.centre.channel.clock_offset_s),
             refused=tuple(self._refused.values()),
             given_up=tuple(self.outbox.given_up),
+            given_up_causes=tuple(self.outbox.given_up_causes),
             bytes_left=usage.bytes_left(),
             gpu_left_s=usage.gpu_left_s(),
             bytes_per_day=None if mib is None else mib * MIB,
@@ -363,8 +373,9 @@ class Status:
                     self.node_seen_s = min(time.time(), self.node_seen_s + max(0.0, jump_s))
                 before = ""  # write and report now; the centre's reply corrects the clock offset
             status, outbox = self.as_dict(), self.outbox
-            if was_full != has_tag(status["waits_for"], Tag.AWAITS_SPACE):
-                was_full = not was_full
+            is_full = bool(status["waits_for"]) and disk.is_full(self.home.path)
+            if was_full != is_full:
+                was_full = is_full
                 log.warning(f"waiting for {NO_SPACE}" if was_full else "the state directory has space again")
             news = [outbox.delayed, outbox.given_up]
             shape = json.dumps([news, *(status[key] for key in URGENT_KEYS)])
@@ -383,7 +394,7 @@ class Status:
         """Report to the centre after each change and every minute, until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                has_duplicate = has_tag(self.centre.channel.message, Tag.DUPLICATE)
+                has_duplicate = self.centre.channel.has_duplicate
                 async with asyncio.timeout(_DUPLICATE_REPORT_S if has_duplicate else REPORT_EVERY_S):
                     await self._changed.wait()
             self._changed.clear()

@@ -406,7 +406,8 @@ class Answerer:
         text = disclosure.public(err) if until_s else disclosure.redact_error(err)
         record.refusal = disclosure.reason_for(err, text)
         news = {"pending": True} if record.is_pending else {"refused": text[:MAX_FAILURE_CHARS]}
-        datagrams.send(self._home.link_socket, {**news, "run": task.run_id, "until_s": until_s})
+        facts = {"run": task.run_id, "until_s": until_s, "cause": record.refusal.cause}
+        datagrams.send(self._home.link_socket, {**news, **facts})
         return self._answer_error(task, messages.REFUSED, record.refusal)
 
     def _answer_error(self, task: Task, code: int, reason: Reason) -> str:

@@ -315,7 +315,7 @@ class FileAsk(_message.Message):
     piece_bytes: _builtins.int
     """maximum chunk size for a download"""
     stripes: _builtins.int
-    """number of calls that carry the chunks in turn, or 0; see fl.link._stripes"""
+    """number of calls that carry the chunks in turn, or 0; see fl.link.stripes"""
     stripe: _builtins.int
     """this call's place among them, from 0"""
     transfer: _builtins.int
@@ -755,11 +755,14 @@ class Settlement(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IS_INTERRUPTED_FIELD_NUMBER: _builtins.int
+    IS_UNNEEDED_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
     outcome: Global___Settlement.Outcome.ValueType
     reason: _builtins.str
     is_interrupted: _builtins.bool
     """with CANCELLED: the ServerApp is gone, and a resumed run may repeat the request"""
+    is_unneeded: _builtins.bool
+    """with REFUSED: the centre awaits no such reply, so nothing is lost"""
     def __init__(
         self,
         *,
@@ -767,10 +770,11 @@ class Settlement(_message.Message):
         outcome: Global___Settlement.Outcome.ValueType = ...,
         reason: _builtins.str = ...,
         is_interrupted: _builtins.bool = ...,
+        is_unneeded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_interrupted", b"is_interrupted", "message_id", b"message_id", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_interrupted", b"is_interrupted", "is_unneeded", b"is_unneeded", "message_id", b"message_id", "outcome", b"outcome", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -965,6 +969,7 @@ class ReportReply(_message.Message):
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
     RELEASES_VERSION_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
+    HAS_DUPLICATE_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     roster_version: _builtins.int
     renew_after_s: _builtins.float
@@ -975,6 +980,8 @@ class ReportReply(_message.Message):
     """as in HelloReply"""
     clock_s: _builtins.float
     """as in HelloReply"""
+    has_duplicate: _builtins.bool
+    """the message warns of another machine with this site's identity"""
     def __init__(
         self,
         *,
@@ -985,10 +992,11 @@ class ReportReply(_message.Message):
         ledger_marks: _builtins.str = ...,
         releases_version: _builtins.int = ...,
         clock_s: _builtins.float = ...,
+        has_duplicate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "ledger_marks", b"ledger_marks", "message", b"message", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "has_duplicate", b"has_duplicate", "ledger_marks", b"ledger_marks", "message", b"message", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1404,7 +1412,7 @@ class GatewayFrame(_message.Message):
     def undeliverable(self) -> _containers.RepeatedCompositeFieldContainer[Global___Undeliverable]: ...
     @_builtins.property
     def states(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """by message id, the states that changed, or all after connecting; see fl.protocol._activity"""
+        """by message id, the states that changed, or all after connecting; see fl.protocol.activity"""
 
     def __init__(
         self,

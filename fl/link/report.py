@@ -10,10 +10,11 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fl.causes import Cause, site_cause
 from fl.config.names import printable
 from fl.link import serving_report
 from fl.link.serving_report import ServedModel
-from fl.link.waits import RUN_OVER as RUN_OVER
+from fl.link.waits import GiveUp, Wait
 from fl.protocol import handshake
 
 VERSION = 1
@@ -41,6 +42,7 @@ class Refused:
     """The run that was refused last; 0 if none."""
     until_s: float | None = None
     """Unix time on the centre's clock from which work is allowed; ``None`` if the refusal is not temporary."""
+    cause: Cause | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +102,8 @@ class SiteReport:
     """See ``fl.protocol.handshake``."""
     waits_for: str = ""
     """What the site is waiting for; empty while it is working or ready."""
+    wait: Wait = Wait.NOTHING
+    """The cause of ``waits_for``."""
     run_id: int = 0
     """The run of the current message; 0 without one."""
     outbox_bytes: int = 0
@@ -108,6 +112,8 @@ class SiteReport:
     """What its policy refused."""
     given_up: tuple[str, ...] = ()
     """Replies that could not be delivered, with the reason."""
+    given_up_causes: tuple[GiveUp, ...] = ()
+    """The cause of each entry of ``given_up``."""
     bytes_left: int | None = None
     """Today's remaining traffic budget; ``None`` without a budget."""
     transfer_ends_s: float | None = None
@@ -176,6 +182,11 @@ class SiteReport:
         """Whether the gateway has refused the site's last handshake, because its ``site.toml`` selects a route."""
         return isinstance(self.facts, Mapping) and ROUTE_REFUSED in self.facts
 
+    def undelivered(self, start: int = 0) -> tuple[str, ...]:
+        """Return the reasons in ``given_up`` from an index on, except for replies that the centre did not need."""
+        unneeded = {index for index, cause in enumerate(self.given_up_causes) if cause is GiveUp.NOT_NEEDED}
+        return tuple(reason for index, reason in enumerate(self.given_up) if index >= start and index not in unneeded)
+
     def to_json(self) -> str:
         """Serialise the report."""
         return json.dumps(dataclasses.asdict(self), ensure_ascii=False, separators=(",", ":"))
@@ -198,15 +209,14 @@ def from_json(text: str) -> SiteReport:
         raise ValueError("a report is a JSON object")
     values = {key: value for key, value in found.items() if key in _KNOWN}
     try:
-        values["refused"] = tuple(
-            Refused(**{key: value for key, value in entry.items() if key in _KNOWN_OF_REFUSED})
-            for entry in values.get("refused", ())
-        )
+        values["refused"] = tuple(map(_refused, values.get("refused", ())))
         if not all(0 <= refused.last_s < MAX_UNIX_TIME_S for refused in values["refused"]):
             raise ValueError("the time of a refusal is out of range")
         for key in ("given_up", "pending"):
             values[key] = tuple(map(str, values.get(key, ())))
         values["waits_for"] = str(values.get("waits_for") or "")
+        values["wait"] = _wait(values.get("wait")) if values["waits_for"] else Wait.NOTHING
+        values["given_up_causes"] = tuple(map(_give_up, values.get("given_up_causes", ())))
         values["crashes"] = tuple(map(_crash, values.get("crashes", ())[:MAX_CRASHES]))
         if values.get("disk_bytes") is not None:
             free_bytes, total_bytes = (max(0, min(int(size), 2**63)) for size in values["disk_bytes"])
@@ -253,6 +263,21 @@ def from_json(text: str) -> SiteReport:
         return SiteReport(**values)
     except (TypeError, AttributeError, KeyError, ValueError, OverflowError) as err:
         raise ValueError(f"a report has invalid values: {err}") from err
+
+
+def _refused(entry: Mapping[str, Any]) -> Refused:
+    values = {key: value for key, value in entry.items() if key in _KNOWN_OF_REFUSED}
+    values["cause"] = site_cause(values.get("cause"))
+    return Refused(**values)
+
+
+def _wait(stated: object) -> Wait:
+    """Return the cause of a wait. A site with another revision may state none, or an unknown one."""
+    return next((wait for wait in Wait if wait and wait == stated), Wait.BLOCKED)
+
+
+def _give_up(stated: object) -> GiveUp:
+    return next((cause for cause in GiveUp if cause == stated), GiveUp.FAILED)
 
 
 def _crash(entry: Mapping[str, Any]) -> Crash:

@@ -9,7 +9,6 @@ from fl.config import time_windows
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.policy.site_tables import ServingPolicy
-from fl.protocol.tags import Tag, with_tag
 from fl.serving import signing
 from fl.serving.release import DEFAULT_PROJECT, Release, SignedRelease
 
@@ -89,7 +88,7 @@ def _check_hours(policy: Policy, name: str, now: datetime.datetime) -> None:
     if not time_windows.is_open(allowed, now):
         reason = f"outside hours.{name} of this site's policy; the next starts {time_windows.opens_next(allowed, now)}"
         raise NotNowError(
-            with_tag(reason, Tag.TRAINING_WINDOW),
+            reason,
             until_s=allows_work_s(policy, now),
             key=f"hours.{name}",
             cause=Cause.TRAINING_WINDOW,

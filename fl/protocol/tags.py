@@ -1,6 +1,6 @@
 """Marks the texts off a request's path that still cross a process, or are stored, without a field for their cause.
 
-These are a link's waits, the reasons of rollouts, and warnings and notes. For anything else, use ``fl.causes``::
+These are the reasons of rollouts, and warnings and notes. For anything else, use ``fl.causes``::
 
     TEXT [cause: NAME]
 
@@ -20,20 +20,8 @@ class Tag(enum.StrEnum):
 
     OFFLINE = enum.auto()
     """Why a query's result lacks a site."""
-    TRAINING_WINDOW = enum.auto()
-    """A refusal in a site's report."""
     UNWRITABLE = enum.auto()
     """The exception of a ServerApp that has no journal, as SuperLink reports it."""
-
-    # What a site's link waits for, and why it gave up a reply
-    AWAITS_LIMITS = enum.auto()
-    AWAITS_UPLOAD = enum.auto()
-    AWAITS_SPACE = enum.auto()
-    AWAITS_SUPERNODE = enum.auto()
-    AWAITS_CENTRE = enum.auto()
-    DUPLICATE = enum.auto()
-    RUN_OVER = enum.auto()
-    NOT_NEEDED = enum.auto()
 
     # Rollouts of models and of the fleet
     SCHEMA_BREAKS = enum.auto()
@@ -62,18 +50,8 @@ class Tag(enum.StrEnum):
 
 
 _WORDING = {
-    Tag.TRAINING_WINDOW: r"outside hours\.|training window",
     Tag.OFFLINE: r"^(was offline|is not online)$",
     Tag.UNWRITABLE: r"cannot write",
-    Tag.AWAITS_LIMITS: r"^the owner's limits: ",
-    Tag.AWAITS_UPLOAD: r"^\d+ KiB of replies to reach the centre",
-    Tag.AWAITS_SPACE: r"^disk space: ",
-    Tag.AWAITS_SUPERNODE: r"^the SuperNode to call",
-    Tag.AWAITS_CENTRE: r"^the centre(: | to accept this site| to let it in)",
-    Tag.DUPLICATE: r"^another machine uses this site's identity",
-    Tag.RUN_OVER: r"^the run is over",
-    Tag.NOT_NEEDED: r"^(the centre and this site no longer use the direct route|no reply of site \S+ has announced"
-    r"|message \w+ (was not delivered to site |(already )?has another reply)|site \S+ has no message of run )",
     Tag.SCHEMA_BREAKS: r"its schema would break clients",
     Tag.SCHEMA_UNACCEPTED: r"^its new schema needs the owner's acceptance",
     Tag.NO_ARTIFACT: r"the centre has no release with the file|^no artifact ",
@@ -102,7 +80,7 @@ def has_tag(text: str, *tags: Tag) -> bool:
     """Return whether a text has one of these tags.
 
     Example:
-        >>> has_tag("the run is over", Tag.RUN_OVER), has_tag("", Tag.RUN_OVER)
+        >>> has_tag("the evaluation failed", Tag.NOT_EVALUATED), has_tag("", Tag.NOT_EVALUATED)
         (True, False)
     """
     wording = _TAG.sub("", text)
@@ -113,8 +91,8 @@ def with_tag(text: str, tag: Tag) -> str:
     """Give a text its tag.
 
     Example:
-        >>> with_tag("the run has ended", Tag.RUN_OVER)
-        'the run has ended [cause: run_over]'
+        >>> with_tag("no evaluation", Tag.NOT_EVALUATED)
+        'no evaluation [cause: not_evaluated]'
     """
     return text if has_tag(text, tag) else text + _suffix(tag)
 

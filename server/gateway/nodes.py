@@ -17,7 +17,6 @@ from fl.errors import RefusedError
 from fl.flower.wire import node_auth
 from fl.link import link_pb2 as link
 from fl.protocol import handshake
-from fl.protocol.tags import Tag, with_tag
 from server.gateway.routing.mailboxes import DirectMessage, Mailbox
 from server.registry.sites import Admitted
 
@@ -135,7 +134,7 @@ class Node:
         """Refuse a call that belongs to a request, unless runs may use the node."""
         self.check_not_quarantined()
         if not self.gets_requests:
-            raise RefusedError(with_tag(f"site {self.site} has another revision than the centre", Tag.NOT_NEEDED))
+            raise RefusedError(f"site {self.site} has another revision than the centre")
 
     def unanswered(self, message_id: str) -> DirectMessage:
         """Return an unanswered message of this node.
@@ -147,7 +146,7 @@ class Node:
             return message
         self._check_recovered()
         reason = f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered"
-        raise RefusedError(with_tag(reason, Tag.NOT_NEEDED))
+        raise RefusedError(reason)
 
     def run_of_file(self, message_id: str, digest: str) -> int:
         """Return the run of a file that this node may download.
@@ -175,7 +174,7 @@ class Node:
         """Refuse a request about a run in which this node has no message."""
         if not self.has_message(run_id):
             self._check_recovered()
-            raise RefusedError(with_tag(f"site {self.site} has no message of run {run_id}", Tag.NOT_NEEDED))
+            raise RefusedError(f"site {self.site} has no message of run {run_id}")
 
 
 class Nodes:

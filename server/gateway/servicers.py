@@ -79,8 +79,10 @@ class LinkService(link_pb2_grpc.LinkServicer):
         )
 
         async def check(admitted: Admitted) -> Refusal | None:
-            was_refused = any(key == waits.DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
+            was_refused = waits.DUPLICATE_METADATA in tuple(context.invocation_metadata() or ())
             duplicate = self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
+            if duplicate and duplicate[0] is grpc.StatusCode.PERMISSION_DENIED:  # otherwise the links may only overlap
+                context.set_trailing_metadata((waits.DUPLICATE_METADATA,))
             return duplicate or await self._check_release(admitted, revision, release, request.protocol)
 
         async with self._admission.admit(context, handshake=check) as (admitted, node):
@@ -211,7 +213,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 await abort(context, grpc.StatusCode.INVALID_ARGUMENT, err.message)
             node.recorded_at = time.monotonic()  # a report is also a contact
             parsed = report.from_json(request.json)
-            node.is_disk_full = waits.kind_of(parsed.waits_for) == "space"
+            node.is_disk_full = parsed.wait is waits.Wait.SPACE
             self._calls.notices.set_training_windows(admitted.site, parsed.hours)
             self._calls.notices.set_has_approvals(admitted.site, bool(parsed.has_approvals))
             duplicate = self.duplicates.message(admitted.site) if admitted.state == "active" else ""
@@ -220,6 +222,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 roster_version=self._admission.registry.roster_version(),
                 renew_after_s=admitted.renew_after_s,
                 message=duplicate or node.upgrade_notice,
+                has_duplicate=bool(duplicate),
                 ledger_marks=self._admission.registry.keep_marks(admitted.number, parsed.ledger_marks),
                 releases_version=await self._releases.version(admitted) if parsed.serving else 0,
                 clock_s=time.time(),

@@ -9,9 +9,9 @@ from __future__ import annotations
 from sqlalchemy import update
 from sqlalchemy.orm import Session
 
-from fl.link import waits
 from fl.link.identity import describe_clock_skew
 from fl.link.report import SiteReport, from_json
+from fl.link.waits import Wait
 from fl.system.files import disk
 from server.store.tables import GatewayHeartbeat, Site
 
@@ -57,9 +57,9 @@ def record_contact(site: Site, at_s: float, text: str) -> None:
         site.holds_until_s = 0.0
     if text:
         before, report = report_of(site.report), report_of(text)
-        if site.waiting_since_s is None or waits.kind_of(before.waits_for) != waits.kind_of(report.waits_for):
+        if site.waiting_since_s is None or before.wait is not report.wait:
             site.waiting_since_s = at_s
-        reasons = waits.undelivered(report.given_up)
+        reasons = report.undelivered()
         if reasons and (site.undelivered_s is None or _has_new_failure(before, report)):
             site.undelivered_s, site.holds_until_s = at_s, 0.0
         if _condition_fields(before) != _condition_fields(report):
@@ -70,7 +70,7 @@ def record_contact(site: Site, at_s: float, text: str) -> None:
 
 def record_upload(site: Site, at_s: float) -> None:
     """Restart the timeout of a site that waits for its replies to arrive, because data has arrived."""
-    if waits.kind_of(report_of(site.report).waits_for) == "upload":
+    if report_of(site.report).wait is Wait.UPLOAD:
         site.waiting_since_s, site.holds_until_s = at_s, 0.0
 
 
@@ -95,7 +95,7 @@ def _has_new_failure(before: SiteReport, report: SiteReport) -> bool:
         return False
     old, new = before.given_up, report.given_up
     overlap = next(size for size in range(min(len(old), len(new)), -1, -1) if old[len(old) - size :] == new[:size])
-    return bool(waits.undelivered(new[overlap:]))
+    return bool(report.undelivered(overlap))
 
 
 def _condition_fields(report: SiteReport) -> tuple[object, ...]:
@@ -104,4 +104,5 @@ def _condition_fields(report: SiteReport) -> tuple[object, ...]:
     policy = report.runs_any_code, report.has_lost_policy, report.has_closed_policy
     pods = report.lacks_task_isolation, report.has_refused_image
     skew = describe_clock_skew(report.clock_ahead_s)
-    return activity, policy, pods, skew, report.refused, report.given_up, report.crashes, is_disk_low(report)
+    causes = report.wait, report.given_up_causes
+    return activity, causes, policy, pods, skew, report.refused, report.given_up, report.crashes, is_disk_low(report)

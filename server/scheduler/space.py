@@ -9,7 +9,7 @@ from pathlib import Path
 
 from sqlalchemy import ColumnElement
 
-from fl.link import waits
+from fl.link.waits import Wait
 from fl.system.files import disk
 from server.store.tables import Run, Site
 
@@ -25,7 +25,7 @@ def is_full(state_directory: Path) -> bool:
 
 def is_site_full() -> ColumnElement[bool]:
     """Select the sites that have reported a full disk, which are offline for runs."""
-    return Site.report.contains(f'"waits_for":"{waits.SPACE}', autoescape=True)
+    return Site.report.contains(f'"wait":"{Wait.SPACE}"', autoescape=True)
 
 
 def wait_s(run: Run) -> float:

@@ -13,11 +13,11 @@ from collections.abc import Collection, Mapping
 from fl.aggregation.waiting.wait_rule import Availability, Decision, Requirement, Wait, decide
 from fl.causes import Cause
 from fl.journal.events import RunSuspended
+from fl.link import waits as link_waits
 from fl.link.report import SiteReport
 from fl.protocol import pod_room
 from fl.protocol.approval import is_pending
 from fl.protocol.hours import Spans, next_s
-from fl.protocol.tags import Tag, has_tag
 from fl.system.backoff import backoff_s
 from server.scheduler.stored_wait import MAX_STORED_SITES, StoredWait
 
@@ -124,7 +124,7 @@ class WaitCondition:
         if is_about_window and next_s(report.hours, least_s=self.event.overlap_s, now_s=now_s) > now_s:
             self._confirmed.add(site)
             return report.hours  # the owner may have moved the window
-        is_limited = report.hours is None and has_tag(report.waits_for, Tag.AWAITS_LIMITS)
+        is_limited = report.hours is None and report.wait is link_waits.Wait.LIMITS
         if self._accept(site, not is_limited and (is_about_window or has_new_policy), now_s):
             return report.hours
         opens_s = self.event.opens_s[site]

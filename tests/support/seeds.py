@@ -11,6 +11,7 @@ import random
 from sqlalchemy import insert
 
 from fl.link.report import Refused, SiteReport
+from fl.link.waits import Wait
 from server.store import audit, metric_summaries
 from server.store.audit import Actor
 from server.store.tables import (
@@ -93,6 +94,7 @@ def _add_sites(session, draw, ids, now_s):
                 "waiting": "the centre: connection refused by fl.example.org:8443",
                 "limited": "the owner's limits: window 20:00–06:00, opens in 4 hours",
             }.get(condition, ""),
+            wait={"waiting": Wait.CENTRE, "limited": Wait.LIMITS}.get(condition, Wait.NOTHING),
             refused=(Refused(reason=REASONS[1], count=3, last_s=now_s - 300, run_id=0),)
             if condition == "refusing"
             else (),

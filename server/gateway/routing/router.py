@@ -30,7 +30,6 @@ from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.link.files import DIGEST
 from fl.protocol.activity import State
-from fl.protocol.tags import Tag, with_tag
 from fl.system.files.hashes import FILE_DIGEST
 from server.gateway.counters import Counters
 from server.gateway.files import Files
@@ -378,7 +377,8 @@ class Router:
             self._refuse(
                 node,
                 head.reply_to,
-                with_tag(f"message {head.reply_to[:16]} was not delivered to site {node.site}", Tag.NOT_NEEDED),
+                f"message {head.reply_to[:16]} was not delivered to site {node.site}",
+                is_unneeded=True,
             )
         elif not isinstance(message.outcome, link.Envelope):
             self._settle(mailbox, head.reply_to, CANCELLED)
@@ -386,19 +386,28 @@ class Router:
             self._refuse(
                 node,
                 head.reply_to,
-                with_tag(f"message {head.reply_to[:16]} already has another reply", Tag.NOT_NEEDED),
+                f"message {head.reply_to[:16]} already has another reply",
+                is_unneeded=True,
             )
         # Otherwise the site has resent its reply on a new stream, and the settlement follows the acknowledgement.
 
-    def _refuse(self, node: Node, message_id: str, reason: str) -> None:
+    def _refuse(self, node: Node, message_id: str, reason: str, *, is_unneeded: bool = False) -> None:
         self._counters.refused += 1
         log.warning("refused site %s: %s", node.site, reason)
-        self._settle(node.mailbox, message_id, REFUSED, reason)
+        self._settle(node.mailbox, message_id, REFUSED, reason, is_unneeded=is_unneeded)
 
     def _settle(
-        self, mailbox: Mailbox, message_id: str, outcome: link.Settlement.Outcome.ValueType, reason: str = ""
+        self,
+        mailbox: Mailbox,
+        message_id: str,
+        outcome: link.Settlement.Outcome.ValueType,
+        reason: str = "",
+        *,
+        is_unneeded: bool = False,
     ) -> None:
-        mailbox.settlements[message_id] = link.Settlement(message_id=message_id, outcome=outcome, reason=reason)
+        mailbox.settlements[message_id] = link.Settlement(
+            message_id=message_id, outcome=outcome, reason=reason, is_unneeded=is_unneeded
+        )
         mailbox.wake()
 
     # ---- outcomes ----

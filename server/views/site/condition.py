@@ -7,13 +7,12 @@ import datetime
 from collections import Counter as Count
 from typing import Any, Literal
 
+from fl.causes import Cause
 from fl.console import human_bytes
-from fl.link import waits
 from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
-from fl.link.waits import LIMITS
+from fl.link.waits import LIMITS, Wait
 from fl.protocol import handshake
-from fl.protocol.tags import Tag, has_tag
 from fl.system.processes.hangs import SHOWN_FOR_S
 from server.activity import REFRESH_S
 from server.registry.ca import DAY_S
@@ -51,12 +50,12 @@ CRASH_LOOP = 3
 """Number of crashes in close succession from which a site counts as failing."""
 FIRST_CONTACT_S = 600.0
 """Time for an approved site to connect."""
-OVERDUE_AFTER_S: dict[waits.Wait, float] = {"upload": 300.0, "supernode": 120.0, "centre": 180.0}
+OVERDUE_AFTER_S = {Wait.UPLOAD: 300.0, Wait.SUPERNODE: 120.0, Wait.CENTRE: 180.0}
 """How long each normal wait may last without progress."""
 
 AT_THE_SITE = "at the site: fl site status"
 READ_LINK_LOG = "at the site: read link.log in its state directory"
-WAIT_ADVICE = {"upload": READ_LINK_LOG, "supernode": "at the site: read supernode.log in its state directory"}
+WAIT_ADVICE = {Wait.UPLOAD: READ_LINK_LOG, Wait.SUPERNODE: "at the site: read supernode.log in its state directory"}
 NEEDS_UPGRADE = "needs upgrade"
 """The label of a site that gets no requests, or is refused, because of its release."""
 FREE_SPACE = "at the site: free up space on the disk of its state directory"
@@ -177,12 +176,12 @@ def is_online(state: str, condition: str) -> bool | None:
 
 def needs_last_success(report: SiteReport) -> bool:
     """Return whether a report has a problem that a later successful reply would resolve."""
-    return bool(waits.undelivered(report.given_up)) or not all(map(is_temporary, report.refused))
+    return bool(report.undelivered()) or not all(map(is_temporary, report.refused))
 
 
 def is_temporary(refused: Refused) -> bool:
     """Return whether a refusal only applies the owner's hours or daily budget."""
-    return refused.until_s is not None or has_tag(str(refused.reason), Tag.TRAINING_WINDOW)
+    return refused.until_s is not None or refused.cause is Cause.TRAINING_WINDOW
 
 
 def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
@@ -253,7 +252,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
 def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     """Return the condition of a connected site: its problem if it has one, otherwise its activity."""
     report, work, failures = facts.report, facts.work, facts.failures
-    run, wait = _visible_run_name(work, visible), waits.kind_of(report.waits_for)
+    run, wait = _visible_run_name(work, visible), report.wait
     waiting_since_s = facts.site.waiting_since_s
     if report.duplicate:
         host, since_s = report.duplicate
@@ -262,7 +261,7 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         return SiteCondition("failing", "bad", description, advice, run=run, since_s=since_s, label="duplicate")
     if report.revision < handshake.REVISION:
         return _outdated(report, "warn")
-    if wait == "space":
+    if wait is Wait.SPACE:
         description = "waiting for disk space: its state directory is full"
         return SiteCondition("waiting", "bad", description, FREE_SPACE, since_s=waiting_since_s, label="disk full")
     if loops := [crash for crash in _recent_crashes(report, now_s) if crash.count >= CRASH_LOOP]:
@@ -271,9 +270,9 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         return SiteCondition("failing", "bad", description, AT_THE_SITE, since_s=since_s, count=crash.count)
     if report.transfer_ends_s:
         transfer = f"transferring within its owner's limits until at least {clock(report.transfer_ends_s, now_s)}"
-        paused = wait == "limits" and f"; paused: {report.waits_for.removeprefix(LIMITS)}"
+        paused = wait is Wait.LIMITS and f"; paused: {report.waits_for.removeprefix(LIMITS)}"
         return SiteCondition("limited", "idle", f"{transfer}{paused or ''}", run=run)
-    if wait == "limits":
+    if wait is Wait.LIMITS:
         return SiteCondition("limited", "idle", f"outside its owner's limits: {report.waits_for.removeprefix(LIMITS)}")
     if wait and now_s >= _overdue_s(facts):
         description, advice = f"waiting for {report.waits_for}", WAIT_ADVICE.get(wait, AT_THE_SITE)
@@ -301,11 +300,11 @@ def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:
         return SiteCondition(
             "training", "good", f"{verb} round {work.round:,} of {run}" if run else "training", run=run
         )
-    wait = waits.kind_of(report.waits_for)
-    if wait == "upload":
+    wait = report.wait
+    if wait is Wait.UPLOAD:
         return SiteCondition("training", "good", "uploading a reply")
     if wait:
-        activity = "starting" if wait == "supernode" else "reconnecting"
+        activity = "starting" if wait is Wait.SUPERNODE else "reconnecting"
         return SiteCondition("waiting", "idle", activity, label=activity)
     if report.run_id:
         return SiteCondition("training", "good", "processing a message")
@@ -314,7 +313,7 @@ def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:
 
 def _overdue_s(facts: Facts) -> float:
     """Return the time from which the reported wait is a problem; 0 if it is one from the start."""
-    allowed_s = OVERDUE_AFTER_S.get(waits.kind_of(facts.report.waits_for))
+    allowed_s = OVERDUE_AFTER_S.get(facts.report.wait)
     return 0.0 if allowed_s is None else max(facts.site.waiting_since_s or 0.0, facts.site.changed_s) + allowed_s
 
 
@@ -392,12 +391,12 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         ends_s, issued_s = facts.certificate
         if 0 < ends_s - now_s < OVERDUE * (ends_s - issued_s):
             notes[f"certificate expires at {clock(ends_s, now_s)} and was not renewed"] = READ_LINK_LOG
-    if report.disk_bytes and is_disk_low(report) and waits.kind_of(report.waits_for) != "space":
+    if report.disk_bytes and is_disk_low(report) and report.wait is not Wait.SPACE:
         notes[f"only {human_bytes(report.disk_bytes[0])} of disk space left"] = FREE_SPACE
     if refused := _recent_refusal(facts, now_s):
         notes[_describe_refusal(refused)] = f"fl server site show {site.id}, and ask its owner"
     at_s = site.undelivered_s or site.seen_s or 0.0
-    if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
+    if (reasons := report.undelivered()) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
         notes[f"could not deliver: {reasons[-1]}"] = advise(f"fl server site show {site.id}", "open")
     return notes
 

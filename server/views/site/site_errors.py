@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.link import waits
 from fl.link.report import SiteReport
 from server.registry.ca import DAY_S
 from server.store.tables import RoundReply, Run, Site
@@ -67,7 +66,7 @@ def _reported(site: Site, report: SiteReport) -> Iterator[SiteError]:
             yield SiteError(
                 kind="refused", level="warn", reason=reason, count=count, last_s=last_s, advice=ASK_THE_OWNER
             )
-    for reason, count in Count(waits.undelivered(report.given_up)).items():
+    for reason, count in Count(report.undelivered()).items():
         yield SiteError(
             kind="not delivered", level="bad", reason=reason, count=count, last_s=site.undelivered_s, advice=AT_THE_SITE
         )

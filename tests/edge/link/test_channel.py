@@ -20,6 +20,7 @@ from edge.link.renewal import Renewal
 from fl.errors import ConfigError, RefusedError
 from fl.link import certificates, link_pb2, report
 from fl.link.identity import BACKDATED_S
+from fl.link.waits import DUPLICATE, DUPLICATE_METADATA
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Roster, sign_roster
 from fl.system.network import ports
@@ -461,3 +462,23 @@ def roster(key, version):
         Roster(version=version, authority=public, issued_s=1_800_000_000, expires_s=2_000_000_000, sites={}),
         Identity("authority", key),
     )
+
+
+def test_a_link_says_that_it_is_a_duplicate_only_after_the_centres_mark(tmp_path):
+    async def next_hello(it, reason, metadata):
+        it.centre.denied, it.centre.denial_metadata = reason, metadata
+        channel(it).retry_now()
+        await until(lambda: channel(it).refused == reason)
+        it.centre.hello_metadata = ()
+        channel(it).retry_now()
+        await until(lambda: it.centre.hello_metadata)
+        return it.centre.hello_metadata
+
+    async def scenario():
+        async with world(tmp_path, start=False) as it:
+            it.centre.denied = "not yet"
+            async with link(it):
+                assert DUPLICATE_METADATA not in await next_hello(it, DUPLICATE, ())
+                assert DUPLICATE_METADATA in await next_hello(it, "new words", (DUPLICATE_METADATA,))
+
+    asyncio.run(scenario())

@@ -13,6 +13,7 @@ from edge.status.usage import Usage
 from fl.causes import Cause
 from fl.flower.grid.grid_sites import FAILURES
 from fl.link import report
+from fl.link.waits import Wait
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import object_id
 from tests.support.link.world import read, until, world
@@ -152,6 +153,7 @@ async def test_transferred_bytes_are_counted(it):
 def test_a_report_with_missing_or_unknown_keys_is_read():
     made = report.SiteReport(
         waits_for="nothing",
+        wait=Wait.BLOCKED,
         refused=(report.Refused(reason="no", count=2, last_s=1.0, run_id=3),),
         hours=((1.0, 2.0),),
         facts={"cores": 2},

@@ -20,19 +20,8 @@ from fl.worker.state_store import ANSWER, DirectoryStore, run_key
 from server.actions import pipelines, recovery
 
 RELEASED = """
-training_window: refused by the policy of site oslo: outside hours.work of this site's policy; the next starts Mon 22:00
 offline: is not online
 unwritable: cannot write /state/events.jsonl: No space left on device
-awaits_limits: the owner's limits: outside hours.work
-awaits_upload: 12 KiB of replies to reach the centre
-awaits_space: disk space: the disk of the state directory is full
-awaits_supernode: the SuperNode to call
-awaits_centre: the centre to let it in
-awaits_centre: the centre: connection refused
-duplicate: another machine uses this site's identity, and was connected first
-run_over: the run is over
-not_needed: message 0a1b already has another reply
-not_needed: site oslo has no message of run 7
 schema_breaks: its schema would break clients: age
 schema_unaccepted: its new schema needs the owner's acceptance (fl site model accept risk): age
 no_artifact: the centre has no release with the file 0a1b for this site
@@ -93,7 +82,7 @@ def test_the_texts_of_layers_that_cannot_import_the_causes_still_have_theirs():
 def test_the_texts_by_which_stored_rows_are_selected_are_the_released_ones():
     assert recovery.REASON == "the centre was restored from a backup; its operator must run fl server confirm"
     assert pipelines.SUSPENDED_BY_DEFINITION == "its definition sets suspend = true"
-    assert waits.SPACE == "disk space: "
+    assert waits.DUPLICATE == "another machine uses this site's identity"
 
 
 @pytest.mark.parametrize("rounds_done", [0, 3])

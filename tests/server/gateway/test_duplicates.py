@@ -45,13 +45,17 @@ class Link(contextlib.ExitStack):
             self.stub.Hello(request, timeout=WAIT_S, metadata=metadata)
         except grpc.RpcError as err:
             self.details = err.details()
+            is_marked = ("fl-duplicate", "1") in err.trailing_metadata()
+            assert is_marked == self.details.startswith(DUPLICATE)
             self.close()
             return err.code()
         return None
 
     def report(self):
         """Return the centre's message."""
-        return self.stub.Report(link.SiteReport(json=report.SiteReport(run_id=7).to_json()), timeout=WAIT_S).message
+        reply = self.stub.Report(link.SiteReport(json=report.SiteReport(run_id=7).to_json()), timeout=WAIT_S)
+        assert reply.has_duplicate == reply.message.startswith(DUPLICATE)
+        return reply.message
 
 
 def stored(centre):

@@ -14,7 +14,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import update
 
 from fl import cli
+from fl.causes import Cause
 from fl.link.report import Crash, Refused, SiteReport, from_json
+from fl.link.waits import GiveUp, Wait
 from server import web
 from server.notifications.conditions import current_conditions
 from server.registry import presence
@@ -28,6 +30,7 @@ from tests.support import backfills, control_planes, members
 GIB = 2**30
 UPLOAD = "0 KiB of replies to reach the centre"
 ANSWERED = "message 0123456789abcdef was not delivered to site oslo, or is answered"
+UPLOADING = {"waits_for": UPLOAD, "wait": Wait.UPLOAD}
 NO_COLUMN = "data.csv has no column <age>"
 
 
@@ -39,6 +42,11 @@ class Case:
     notification: str = ""
     report: dict = dataclasses.field(default_factory=dict)
     row: dict = dataclasses.field(default_factory=dict)
+
+
+def given_up(*reasons):
+    causes = tuple(GiveUp.NOT_NEEDED if reason == ANSWERED else GiveUp.FAILED for reason in reasons)
+    return {"given_up": reasons, "given_up_causes": causes}
 
 
 def cases(now_s):
@@ -61,19 +69,31 @@ def cases(now_s):
         "lost": Case("ready", "warn", "has lost its policy", "", {"has_lost_policy": True}),
         "upgraded": Case("ready", "warn", "its policy allows less", "", {"has_closed_policy": True}),
         "training": Case("training", "good", "training round 5 of digits"),
-        "uploading": Case("training", "good", "uploading a reply", "", {"waits_for": UPLOAD}, recently),
-        "overdue": Case("waiting", "warn", f"waiting for {UPLOAD}", "", {"waits_for": UPLOAD}),
-        "starting": Case("waiting", "idle", "starting", "", {"waits_for": "the SuperNode to call"}, recently),
+        "uploading": Case("training", "good", "uploading a reply", "", UPLOADING, recently),
+        "overdue": Case("waiting", "warn", f"waiting for {UPLOAD}", "", UPLOADING),
+        "starting": Case(
+            "waiting", "idle", "starting", "", {"waits_for": "the SuperNode to call", "wait": Wait.SUPERNODE}, recently
+        ),
         "blocked": Case("waiting", "warn", "a valid policy file", "", {"waits_for": "a valid policy file"}, recently),
         "limited": Case(
             "limited",
             "idle",
             "outside its owner's limits: at night",
-            report={"waits_for": "the owner's limits: at night", "refused": refused("at night", until_s=now_s + 9)},
+            report={
+                "waits_for": "the owner's limits: at night",
+                "wait": Wait.LIMITS,
+                "refused": refused("at night", until_s=now_s + 9),
+            },
         ),
-        "old-hours": Case("ready", "good", "idle", "", {"refused": refused("outside hours.train of this site's")}),
+        "old-hours": Case(
+            "ready",
+            "good",
+            "idle",
+            "",
+            {"refused": refused("outside hours.train of this site's", cause=Cause.TRAINING_WINDOW)},
+        ),
         "refusing": Case("refusing", "warn", "its policy: no such app", "", {"refused": refused("no such app")}),
-        "stopped-run": Case("ready", "good", "idle", "", {"given_up": (ANSWERED, "the run is over")}),
+        "stopped-run": Case("ready", "good", "idle", "", given_up(ANSWERED, ANSWERED)),
         "undelivered": Case("ready", "warn", "could not deliver: too large", "", {"given_up": ("too large",)}),
         "failing": Case("failing", "bad", "failed 4 times since", "site.fails"),
         "crashed": Case("ready", "warn", "its runner crashed at", "", {"crashes": crash(1)}),
@@ -82,7 +102,14 @@ def cases(now_s):
         "unisolated": Case("ready", "warn", "NetworkPolicy is not enforced", "", {"lacks_task_isolation": True}),
         "skewed": Case("ready", "warn", "clock is 20 min ahead of", "", {"clock_ahead_s": 1200}),
         "full": Case("ready", "warn", "only 2.0 GiB of disk space", "", {"disk_bytes": (2 * GIB, 100 * GIB)}),
-        "no-space": Case("waiting", "bad", "for disk space", "site.fails", {"waits_for": "disk space: "}, recently),
+        "no-space": Case(
+            "waiting",
+            "bad",
+            "for disk space",
+            "site.fails",
+            {"waits_for": "disk space: ", "wait": Wait.SPACE},
+            recently,
+        ),
         "outdated": Case("waiting", "warn", "needs an upgrade: fedfleet 0.5.0 gets no requests", "", release("0.5.0")),
         "too-old": Case("waiting", "bad", "upgrade: fedfleet 0.4.0 is refused", "site.fails", release("0.4.0")),
         "other-route": Case(
@@ -307,25 +334,25 @@ def it(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "allowed_s"),
+    ("text", "wait", "allowed_s"),
     [
-        (UPLOAD, 300),
-        ("the SuperNode to call", 120),
-        ("the centre: reconnecting", 180),
-        ("the centre to accept this site: the operator has put this site in quarantine", 180),
-        ("the centre to let it in: in quarantine", 180),
+        (UPLOAD, Wait.UPLOAD, 300),
+        ("the SuperNode to call", Wait.SUPERNODE, 120),
+        ("the centre: reconnecting", Wait.CENTRE, 180),
+        ("the centre to accept this site: the operator has put this site in quarantine", Wait.CENTRE, 180),
+        ("the centre to let it in: in quarantine", Wait.CENTRE, 180),
     ],
 )
-def test_a_normal_wait_is_a_warning_only_while_it_is_overdue(it, text, allowed_s):
-    it.report(waits_for=text)
+def test_a_normal_wait_is_a_warning_only_while_it_is_overdue(it, text, wait, allowed_s):
+    it.report(waits_for=text, wait=wait)
     assert it.after(allowed_s - 1) in ("good", "idle")
-    it.report(waits_for=text.replace("0 KiB", "9 KiB"))
+    it.report(waits_for=text.replace("0 KiB", "9 KiB"), wait=wait)
     assert it.after(2) == "warn"
     assert it.report() == "good"
 
 
 def test_an_upload_is_not_overdue_while_data_arrives(it):
-    it.report(waits_for=UPLOAD)
+    it.report(**UPLOADING)
     assert it.after(301) == "warn"
     it.registry.count("oslo", 0, up=9, down=0, calls=1)
     assert it.after(0) == "warn"
@@ -341,7 +368,7 @@ def test_a_lost_connection_is_offline_until_the_next_contact(it):
 
 
 def test_the_downtime_of_the_centre_is_not_attributed_to_a_site(it):
-    it.report(waits_for=UPLOAD)
+    it.report(**UPLOADING)
     stopped_s = it.now_s
     assert (it.after(7200, is_gateway_up=False), it.row.label, it.gateway_down_since) == ("idle", "unknown", stopped_s)
     it.restart()
@@ -374,8 +401,8 @@ def test_an_undelivered_reply_is_a_warning_until_a_later_one_succeeds(it):
     assert it.report(given_up=("too large",)) == "warn"
     it.succeed()
     assert it.after(2) == "good"
-    assert it.report(given_up=("too large", ANSWERED)) == "good"
-    assert it.report(given_up=("too large", ANSWERED, "too large")) == "warn"
+    assert it.report(**given_up("too large", ANSWERED)) == "good"
+    assert it.report(**given_up("too large", ANSWERED, "too large")) == "warn"
     assert it.after(3601, is_gateway_up=False) == "idle"
     assert it.after(0) == "good"
 

@@ -11,7 +11,8 @@ from edge.owner.egress.site_pause import REASON as PAUSED
 from fl.causes import Cause
 from fl.journal import events
 from fl.journal.event_log import Journal, read
-from fl.link.report import RUN_OVER, Refused, SiteReport
+from fl.link.report import Refused, SiteReport
+from fl.link.waits import GiveUp, Wait
 from server.store.tables import Run, Site
 from server.views.health import list_problems, status
 from server.views.run.waits import waits
@@ -72,8 +73,13 @@ def test_a_healthy_federation_has_a_one_sentence_summary(store):
 
 def test_a_reply_after_the_end_of_its_run_is_not_a_problem(store):
     with store.write() as session:
-        for name, words in (("riga", RUN_OVER), ("turin", "its file was damaged")):
-            session.add(control_planes.a_site(name, report=SiteReport(given_up=(words,)).to_json()))
+        for name, words, cause in (
+            ("riga", "the run is over", GiveUp.NOT_NEEDED),
+            ("turin", "its file was damaged", GiveUp.FAILED),
+        ):
+            session.add(
+                control_planes.a_site(name, report=SiteReport(given_up=(words,), given_up_causes=(cause,)).to_json())
+            )
     (problem,) = now(store).troubles
     assert (problem.subject, problem.cause) == ("turin", "could not deliver: its file was damaged")
 
@@ -176,7 +182,9 @@ def test_an_analysis_waits_from_its_last_sum_or_from_the_later_loss_of_a_site(st
 def test_a_transfer_that_the_owners_limits_delay_is_shown_with_its_end(store, journal):
     play(store, journal, 1, 1, silent=["berlin"])
     ends_s = time.time() + 3 * 86_400
-    report = SiteReport(waits_for="the owner's limits: today's limits.mib_per_day is spent", transfer_ends_s=ends_s)
+    report = SiteReport(
+        waits_for="the owner's limits: today's limits.mib_per_day is spent", wait=Wait.LIMITS, transfer_ends_s=ends_s
+    )
     with store.write() as session:
         for site in ("berlin", "oslo"):  # the run does not wait for oslo
             session.execute(update(Site).where(Site.id == site).values(report=report.to_json()))

@@ -47,6 +47,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         self.fab_name = object_id(b"an app")
         self.denied = ""
         self.denial_metadata = ()
+        self.hello_metadata = ()
         self.busy_at_hello = 0
         """Which hello fails, counted from 1."""
         self.state = "active"
@@ -126,6 +127,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, self.denied, self.denial_metadata)
 
     async def Hello(self, request, context):
+        self.hello_metadata = tuple(context.invocation_metadata())
         await self._let_in(context)
         self.hellos.append(request)
         if len(self.hellos) == self.busy_at_hello:

@@ -33,8 +33,8 @@ FIELDS = {
     " approval_ends_s runs_any_code duplicate lacks_task_isolation clock_ahead_s revision lacks_room"
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts datasets has_approvals"
     " pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
-    " has_lost_policy has_closed_policy has_refused_image",
-    Refused: "reason | count last_s run_id until_s",
+    " has_lost_policy has_closed_policy has_refused_image wait given_up_causes",
+    Refused: "reason cause | count last_s run_id until_s",
     Crash: "| process reason at_s count since_s is_hang",
     OfferedDataset: "| name description projects columns accepts_requests",
     ServedModel: "active previous state reason since_s has_traffic requests errors p95_ms drift | project alias latest",

@@ -21,9 +21,10 @@ FILE, LARGE = b"a file", bytes(INLINE_FILE_BYTES + 1)
 INLINE = {digest_of(FILE): FILE}
 
 
-def refusal_of(site, message):
+def refusal_of(site, message, *, is_unneeded=False):
     settlement = site.next()
     assert (settlement.message_id, settlement.outcome) == (id_of(message), link.Settlement.REFUSED)
+    assert settlement.is_unneeded == is_unneeded
     return settlement.reason
 
 
@@ -70,7 +71,7 @@ def test_a_site_cannot_use_the_message_of_another_node(centre, app, site):
     assert attacker.download(message, digest_of(FILE)) == (403, b"")
     assert attacker.upload(message, FILE).status == 403
     attacker.send(reply_to(message, b"forged"))
-    assert "was not delivered to site" in refusal_of(attacker, message)
+    assert "was not delivered to site" in refusal_of(attacker, message, is_unneeded=True)
     attacker.open(held=[id_of(message)])
     assert attacker.next() == settled(message, link.Settlement.CANCELLED, is_interrupted=True)
     site.send(reply_to(message))
@@ -86,7 +87,7 @@ def test_only_the_first_reply_is_passed_on_and_only_its_known_parts(app, site):
     site.send(reply_to(message, prefetch={"digest": "0" * 64}))
     site.send(reply_to(message))
     site.send(reply_to(message, b"a second reply"))
-    assert "already has another reply" in refusal_of(site, message)
+    assert "already has another reply" in refusal_of(site, message, is_unneeded=True)
     assert site.upload(message, FILE).status == 403
     following = delivered(app, site)
     site.send(reply_to(following))
