@@ -1,6 +1,12 @@
-"""Marks the texts off a request's path that still cross a process, or are stored, without a field for their cause.
+"""Marks the texts that are stored or published without a field for their cause. For anything else, use ``fl.causes``.
 
-These are the reasons of rollouts, and warnings and notes. For anything else, use ``fl.causes``::
+* Warnings and notes are plain texts in journals, results and the REST API.
+* ``OFFLINE`` is in a stored result too, which has only a text for each missing site.
+* ``SCHEMA_BREAKS``, ``SCHEMA_UNACCEPTED`` and ``NO_ARTIFACT`` are in the reason of a model's rollout. A site, the
+  centre's store and the REST API each have it as one text, and sites of any revision serve models.
+* ``UNWRITABLE`` passes through SuperLink, which reports only the text of a ServerApp's exception.
+
+A tag follows its text::
 
     TEXT [cause: NAME]
 
@@ -23,12 +29,10 @@ class Tag(enum.StrEnum):
     UNWRITABLE = enum.auto()
     """The exception of a ServerApp that has no journal, as SuperLink reports it."""
 
-    # Rollouts of models and of the fleet
+    # Rollouts of models
     SCHEMA_BREAKS = enum.auto()
     SCHEMA_UNACCEPTED = enum.auto()
     NO_ARTIFACT = enum.auto()
-    MAINTENANCE_WINDOW = enum.auto()
-    REVOKED = enum.auto()
 
     # Warnings, and the notes of a result
     CLIPPED = enum.auto()
@@ -54,9 +58,7 @@ _WORDING = {
     Tag.UNWRITABLE: r"cannot write",
     Tag.SCHEMA_BREAKS: r"its schema would break clients",
     Tag.SCHEMA_UNACCEPTED: r"^its new schema needs the owner's acceptance",
-    Tag.NO_ARTIFACT: r"the centre has no release with the file|^no artifact ",
-    Tag.MAINTENANCE_WINDOW: r"^outside its window",
-    Tag.REVOKED: r"^the site is revoked|^\S+ was revoked at \d",
+    Tag.NO_ARTIFACT: r"the centre has no release with the file",
     Tag.CLIPPED: r"clipped updates:",
     Tag.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
     Tag.NO_ACCURACY: r"^the model's outputs have no accuracy",

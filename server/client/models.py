@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
 from fl.errors import ConfigError
-from fl.protocol.tags import Tag, has_tag
 from server import views
 from server.client.connection import Connection, segment
 from server.client.parameters import ModelQuery
@@ -88,7 +87,7 @@ class ModelMethods(Connection):
         try:
             self._get(dict[str, Any], artifact_path(alias, digest), **scope(project))
         except ConfigError as err:
-            if not has_tag(err.message, Tag.NO_ARTIFACT):
+            if err.code != "no_artifact":
                 raise
             return False
         return True

@@ -26,7 +26,6 @@ from fl.errors import ConfigError, RefusedError
 from fl.link.identity import RENEW_AT
 from fl.link.report import from_json
 from fl.protocol.revocation import RevokedError
-from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
@@ -327,7 +326,7 @@ class Registry:
                 raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site rejoin {site}")
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
-            self.revoke_credentials(session, row, with_tag(message, Tag.REVOKED))
+            self.revoke_credentials(session, row, message)
 
     def rename(self, site: str, new: str) -> None:
         """Change a site's ID. It must enrol again with new keys, because Flower registers a node key only once.
@@ -360,7 +359,7 @@ class Registry:
         """Revoke a site's certificates, keys, tokens and pending requests, with a message for its owner."""
         now_s = self.now()
         valid = update(Certificate).where(Certificate.site == row.number, Certificate.ended_s.is_(None))
-        session.execute(valid.values(ended_s=now_s, ended_why=words))
+        session.execute(valid.values(ended_s=now_s, ended_why=words, is_site_revoked=row.state == "revoked"))
         session.execute(update(Key).where(Key.site == row.number, Key.until_s.is_(None)).values(until_s=now_s))
         self.withdraw_tokens(session, row, words, now_s)
         bump_revision(session)
@@ -394,7 +393,7 @@ class Registry:
             found: Admitted | RefusedError
             if certificate.ended_s is not None or row.state not in ("active", "quarantined"):
                 reason = certificate.ended_why or f"the site {row.id} is {row.state}"
-                is_revoked = row.state == "revoked" or has_tag(certificate.ended_why, Tag.REVOKED)
+                is_revoked = row.state == "revoked" or certificate.is_site_revoked
                 error = RevokedError if is_revoked else RefusedError
                 found = error(f"{reason}; {rejoin_hint(row.id)}")
             else:

@@ -20,7 +20,6 @@ from edge.fleet.desired_state import DesiredState
 from edge.fleet.rollout.state import UNTOUCHED, RolloutState, Store, WaveState, now
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
-from fl.protocol.tags import Tag, has_tag, with_tag
 from fl.system.formatting import join_names
 
 POLL_S = 5.0
@@ -29,8 +28,6 @@ POLL_S = 5.0
 DEFERRED_WAVE = "deferred sites"
 UNREACHABLE = "unreachable"
 AWAITING_APPROVAL = "waiting for approval"
-OUTSIDE_WINDOW = with_tag("outside its window", Tag.MAINTENANCE_WINDOW)
-REVOKED = with_tag("the site is revoked", Tag.REVOKED)
 
 
 class Paused(Exception):  # noqa: N818 - not an error
@@ -82,6 +79,9 @@ class Rollout:
         self.fleet, self.wanted, self.state, self.store = fleet, wanted, state, store
         self._connections, self._centre, self._say, self._changed = connections, centre, say, changed
         self._wave_done = wave_done
+        # These need not be stored, because a resumed rollout tries its deferred and failed sites again.
+        self._outside_window: set[str] = set()
+        self._revoked: set[str] = set()
 
     def run(self) -> None:
         """Run the remaining waves. The outcome is recorded in ``state.status``.
@@ -143,7 +143,8 @@ class Rollout:
         for name in sites:
             window = self.fleet.site(name).window
             if window is not None and not self.state.force and not time_windows.parse(window).is_open(moment):
-                self._set(name, "deferred", f"{OUTSIDE_WINDOW}, {window}")
+                self._outside_window.add(name)
+                self._set(name, "deferred", f"outside its window, {window}")
 
     def _stage(self, wave: WaveState, sites: Iterable[str]) -> None:
         waiting = [name for name in sites if self._status(name) in ("waiting", "staging", "failed", "unhealthy")]
@@ -198,7 +199,9 @@ class Rollout:
         """Fail a revoked site, unless an operator has invited it again. It must not get a token as a side effect."""
         if seen is None or not seen.is_revoked or seen.is_waiting or self.state.sites[name].must_rejoin:
             return True
-        reason = f"{REVOKED}: remove it from the fleet file, or readmit it with fl fleet apply --site {name} --rejoin"
+        self._revoked.add(name)
+        fix = f"remove it from the fleet file, or readmit it with fl fleet apply --site {name} --rejoin"
+        reason = f"the site is revoked: {fix}"
         self._set(name, "failed", reason)
         self._say(f"{name}: failed: {reason}")
         return False
@@ -232,11 +235,7 @@ class Rollout:
 
     def _check_reachable(self, wave: WaveState) -> None:
         """Pause if many sites are unreachable, which suggests a local fault. One site never causes a pause."""
-        lost = [
-            name
-            for name in self.state.of("deferred")
-            if not has_tag(self.state.sites[name].reason, Tag.MAINTENANCE_WINDOW)
-        ]
+        lost = [name for name in self.state.of("deferred") if name not in self._outside_window]
         total = len(self.state.sites)
         if wave.name != DEFERRED_WAVE and len(lost) > max(1, self.fleet.rollout.max_unreachable * total):
             raise Paused(f"{len(lost)} of {total} sites are unreachable, more than rollout.max_unreachable")
@@ -244,7 +243,7 @@ class Rollout:
     def _check_failed(self, wave: WaveState) -> None:
         failed = [name for name in wave.sites if self._status(name) == "failed"]
         # A revoked site says nothing about the release.
-        failed = [name for name in failed if not has_tag(self.state.sites[name].reason, Tag.REVOKED)]
+        failed = [name for name in failed if name not in self._revoked]
         if failed and len(failed) >= share_or_count(self.fleet.rollout.abort.failed, len(wave.sites)):
             raise Stopped(f"{join_names(failed, 3)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
 

@@ -12,7 +12,6 @@ from fastapi import Path as InPath
 from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import InputError
-from fl.protocol.tags import Tag, with_tag
 from fl.serving import signing
 from fl.serving.release import MAX_MODEL_BYTES, MAX_NUMBER, SignedRelease
 from server.actions.artifact_parts import receive_part
@@ -77,7 +76,7 @@ def show_artifact(
     try:
         return Artifact(digest, path.stat().st_size)
     except FileNotFoundError:
-        raise NotFoundError(with_tag(f"no artifact {digest}", Tag.NO_ARTIFACT), hint="upload it") from None
+        raise NotFoundError(f"no artifact {digest}", hint="upload it", code="no_artifact") from None
 
 
 @router.put("/releases/{name}/artifacts/{digest}", status_code=204, openapi_extra={"requestBody": BINARY_BODY})

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sqlalchemy import BigInteger, ForeignKey, Index, LargeBinary, String, Text
+from sqlalchemy import BigInteger, ForeignKey, Index, LargeBinary, String, Text, false
 from sqlalchemy.orm import Mapped, mapped_column
 
 from server.store.tables.base import Base
@@ -92,6 +92,8 @@ class Certificate(Base):
     ended_s: Mapped[float | None]
     """When it was revoked or replaced."""
     ended_why: Mapped[str] = mapped_column(Text, default="")
+    is_site_revoked: Mapped[bool] = mapped_column(default=False, server_default=false())
+    """Whether it ended because its site was revoked. The site may have rejoined since, on another machine."""
 
 
 class Token(Base):

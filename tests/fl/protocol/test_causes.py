@@ -25,9 +25,6 @@ unwritable: cannot write /state/events.jsonl: No space left on device
 schema_breaks: its schema would break clients: age
 schema_unaccepted: its new schema needs the owner's acceptance (fl site model accept risk): age
 no_artifact: the centre has no release with the file 0a1b for this site
-no_artifact: no artifact 0a1b
-maintenance_window: outside its window, Sat 02:00-04:00
-revoked: the site is revoked: remove it from the fleet file
 clipped: secure aggregation clipped updates: 3 values in round 1
 undecided_value: task.value_map does not say what 1 means in column ill
 no_accuracy: the model's outputs have no accuracy; set privacy.metric_limits = { loss = 5.0 }

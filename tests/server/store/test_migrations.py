@@ -133,3 +133,18 @@ def test_stored_texts_get_their_causes(places):
     after = contents(store.engine)
     store.close()
     assert [after[table][0]["cause"] for table in ("runs", "rounds", "replies")] == ["unavailable", "lingered", "owner"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("oslo was revoked at 2026-01-31T00:00:00Z: stolen", True), ("replaced: oslo was revoked at 9 before", False)],
+)
+def test_a_certificate_that_ended_with_its_sites_revocation_is_marked(places, text, expected):
+    load("0018", released := places("released"))
+    engine = released.engine()
+    with engine.begin() as connection:
+        connection.execute(sa.text("UPDATE certificates SET ended_why = :text"), {"text": text})
+    engine.dispose()
+    store = Store(released)
+    assert bool(contents(store.engine)["certificates"][0]["is_site_revoked"]) == expected
+    store.close()

@@ -64,7 +64,8 @@ CREATE TABLE public.certificates (
     expires_s double precision NOT NULL,
     authority integer NOT NULL,
     ended_s double precision,
-    ended_why text NOT NULL
+    ended_why text NOT NULL,
+    is_site_revoked boolean DEFAULT false NOT NULL
 );
 CREATE TABLE public.counters (
     site integer NOT NULL,
@@ -599,7 +600,7 @@ INSERT INTO public.aliases VALUES (1, 'name ü', 1, 'by ü', 1.25, true);
 INSERT INTO public.audit VALUES (1, 1.25, 'who ü', 'via ü', 'address ü', 'action ü', 'subject ü', 'before ü', 'after ü', 'chain ü');
 INSERT INTO public.availability_history VALUES (1, 1, 1, 1, 1, 1, 1.25, '\x00ff6b6579');
 INSERT INTO public.backfills VALUES ('step ü', 1, true);
-INSERT INTO public.certificates VALUES ('sha256 ü', 1, 'sha256 ü', '\x00ff6b6579', 1.25, 1.25, 1, 1.25, 'ended_why ü');
+INSERT INTO public.certificates VALUES ('sha256 ü', 1, 'sha256 ü', '\x00ff6b6579', 1.25, 1.25, 1, 1.25, 'ended_why ü', true);
 INSERT INTO public.counters VALUES (1, 'run_id ü', 1, 1, 1);
 INSERT INTO public.deleted_models VALUES (1, 1, 1, 1.25, 'deleted_by ü');
 INSERT INTO public.device_logins VALUES ('sha256 ü', 'user_code ü', 'address ü', 1.25, 1.25, 'state ü', 1, 'token ü');

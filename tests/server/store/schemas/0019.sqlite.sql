@@ -68,12 +68,12 @@ CREATE TABLE certificates (
 	expires_s DOUBLE NOT NULL, 
 	authority INTEGER NOT NULL, 
 	ended_s DOUBLE, 
-	ended_why TEXT NOT NULL, 
+	ended_why TEXT NOT NULL, is_site_revoked BOOLEAN DEFAULT 0 NOT NULL, 
 	CONSTRAINT pk_certificates PRIMARY KEY (sha256), 
 	CONSTRAINT fk_certificates_key FOREIGN KEY("key") REFERENCES keys (sha256), 
 	CONSTRAINT fk_certificates_site FOREIGN KEY(site) REFERENCES sites (number)
 );
-INSERT INTO "certificates" VALUES('sha256 ü',1,'sha256 ü',X'00FF6B6579',1.25,1.25,1,1.25,'ended_why ü');
+INSERT INTO "certificates" VALUES('sha256 ü',1,'sha256 ü',X'00FF6B6579',1.25,1.25,1,1.25,'ended_why ü',1);
 CREATE TABLE counters (
 	site INTEGER NOT NULL, 
 	run_id VARCHAR(20) NOT NULL, 
