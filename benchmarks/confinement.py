@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.support.report import Row, Sample, main
-from fl.commands.init_script import copy_module
+from fl.commands.init import copy_script_module
 from fl.journal.event_log import load_state, read
 from fl.journal.events import RoundCommitted
 from tests.support.policies import OPEN, UNCONFINED, opened
@@ -65,7 +65,7 @@ def confined_round(quick: bool) -> Iterator[Row]:
         project.mkdir()
         (project / "train.py").write_text(SCRIPT)
         (project / "run.toml").write_text(RUN)
-        copy_module(project)
+        copy_script_module(project)
         centre = RealCentre(Path(name), sites=SITES)
         stack.callback(centre.end)
         for _ in range(1 if quick else 3):

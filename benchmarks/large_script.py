@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 
 from benchmarks.support.report import Row, main
-from fl.commands.init_script import copy_module
+from fl.commands.init import copy_script_module
 from fl.journal.event_log import load_state
 from tests.support.real_centre import RealCentre
 
@@ -74,7 +74,7 @@ def large_script(quick: bool) -> Iterator[Row]:
         project.mkdir()
         (project / "train.py").write_text(SCRIPT.format(width=width))
         (project / "run.toml").write_text(RUN)
-        copy_module(project)
+        copy_script_module(project)
         with subprocess.Popen([sys.executable, "train.py"], cwd=project) as alone:
             (alone_gib,) = _peaks(lambda: alone.poll() is not None, lambda: _memory_bytes(alone.pid))
 

@@ -11,7 +11,7 @@ from fl.console import Table
 from fl.metrics.estimates import FRACTIONS
 from fl.queries.baseline_comparison import SiteComparison
 from fl.report.analysis.analysis_charts import RowPlot
-from fl.report.evidence import figures, sentences, tables
+from fl.report.evidence import figures, tables
 from fl.system.text import counted
 from fl.tasks.interface.state import SiteState
 
@@ -59,7 +59,7 @@ def _view(stored: StoredRun, comparison: SiteComparison) -> ComparisonView:
     return ComparisonView(
         stored=stored,
         comparison=comparison,
-        sentences=[sentences.verdict(name, metrics[name], comparison.directions) for name in answered],
+        sentences=[tables.verdict(name, metrics[name], comparison.directions) for name in answered],
         table=tables.comparison_table(metrics, names=list(metrics)),
         plot=figures.forest([(name, metrics[name]) for name in plotted or available[:1]], "Measure"),
         notes=notes,

@@ -66,7 +66,7 @@ def export_analysis(
         else:
             drawn = _near_centres(analysis, linear, manifest.inputs, generator)
     model = graph.finish(scores, len(names), is_classifier=bool(manifest.classes))
-    export_file.name_interface(model.graph, names, manifest.output_name, stack=True)
+    export_file.name_inputs_and_outputs(model.graph, names, [manifest.output_name], stack=True)
 
     # The drawn values are also given to the graph directly, because a table rounds dates.
     cells = {spec.name: _cells(spec, drawn[spec.name]) for spec in manifest.inputs}
@@ -80,7 +80,7 @@ def export_analysis(
         predictions = np.stack([np.zeros(len(rows)), predictions], axis=1)
     expected = export_file.expected_outputs(predictions, manifest, len(rows))
     content = export_file.serialise(model, manifest, inputs, expected)
-    return export_file.write_verified(content, out, inputs, expected, predictions, is_preprocessing_verified=True)
+    return export_file.write_verified(content, out, [(inputs, expected, predictions)], is_preprocessing_verified=True)
 
 
 def _design_columns(analysis: GLM | Cox) -> list[Expression]:

@@ -1,20 +1,24 @@
-"""``fl init``: writes a project from one of the templates in ``examples/_templates``, or copies an example."""
+"""``fl init``: writes a project from a template in ``examples/_templates``, an example, or the user's own script."""
 
+import contextlib
 import json
 import runpy
 import shlex
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from fl import console
-from fl.commands import example, init_script, schema
+from fl.commands import schema
 from fl.commands.options import AsJson
 from fl.commands.output import print_result, print_rows
 from fl.config import read_toml, unknown
 from fl.errors import ConfigError
+from fl.projects import script
+from fl.system.files import storage_error, write_atomic
 from fl.system.installation import extras, resources
 
 Name = Annotated[
@@ -22,6 +26,27 @@ Name = Annotated[
     typer.Argument(help="A template, an example, or your own script.", autocompletion=lambda: list(_choices())),
 ]
 Directory = Annotated[Path | None, typer.Argument(metavar="[DIR]", help="Where to write it. [dim]default: NAME[/]")]
+
+_SCRIPT_MODULE_FILE = f"{script.MODULE}.py"
+
+_SCRIPT_RUN_FILE = """\
+[run]
+rounds = 10
+
+[task]
+name = "{name}"
+arguments = "--data {{data}} --epochs {{epochs}}"  # the script's own; each site fills in {{data}} and {{epochs}}
+
+[population]
+data = "sites"  # for fl sim run and fl up: one directory for each site
+"""
+
+_SCRIPT_STEPS = (
+    f"import the loop: from {script.MODULE} import rounds",
+    "change the epoch loop: for epoch in rounds(model, examples=len(train), keep=[optimiser], alone=args.epochs):",
+    "set task.arguments and population.data in run.toml",
+    "fl sim run run.toml",
+)
 
 
 def _templates() -> dict[str, Any]:
@@ -109,12 +134,12 @@ def init(
     choices, templates = _choices(), _templates()
     if name is None:
         columns = ("name", "kind", "description")
-        rows = [(it, "template" if it in templates else "example", example.title(at)) for it, at in choices.items()]
+        rows = [(it, "template" if it in templates else "example", _example_title(at)) for it, at in choices.items()]
         print_rows([dict(zip(columns, row, strict=True)) for row in rows], columns, rows, as_json=as_json)
     elif name.endswith(".py"):
-        init_script.prepare(Path(name), to, as_json=as_json)
+        _prepare_script(Path(name), to, as_json=as_json)
     elif name.startswith("examples/") or (name in choices and name not in templates):
-        path = str(example.copy(name.removeprefix("examples/").rstrip("/"), to))
+        path = str(_copy_example(name.removeprefix("examples/").rstrip("/"), to))
         if name == "fleet" and not as_json:
             console.say("copied the example; for your own hosts: fl init fleet --host USER@HOST")
         print_result({"directory": path}, lambda: console.print_text(path), as_json=as_json)
@@ -122,7 +147,7 @@ def init(
         to, template = to or Path(key), templates[key]
         if to.exists() and not (to.is_dir() and not any(to.iterdir())):
             raise ConfigError(f"{to} already exists", hint=f"choose a new or empty directory: fl init {key} DIR")
-        with example.staged(to) as part:
+        with _staged(to) as part:
             _write_project(template, choices[key], part)
         steps = [*([] if to == Path() else [f"cd {shlex.quote(str(to))}"]), template["command"]]
         text = "\n  ".join([f"Wrote the project; see {to / 'README.md'}.\n{template['needs']}\nNext steps:", *steps])
@@ -138,9 +163,9 @@ def _write_project(template: dict[str, Any], own_files: Path, to: Path) -> None:
         (to / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(resources.folder("examples") / source, to / name)
     if template.get("module"):
-        init_script.copy_module(to)
-    if script := template.get("script"):
-        runpy.run_path(str(to / script))["main"](to)
+        copy_script_module(to)
+    if generator := template.get("script"):
+        runpy.run_path(str(to / generator))["main"](to)
     if (run_file := to / "run.toml").exists():
         tables = run_file.read_text(encoding="utf-8") + template.get("append", "")
         run_file.write_text(f"#:schema ./run.schema.json\n{tables}", encoding="utf-8")
@@ -149,3 +174,62 @@ def _write_project(template: dict[str, Any], own_files: Path, to: Path) -> None:
         with (to / "pyproject.toml").open("a", encoding="utf-8") as file:
             file.write(template.get("append", ""))
     (to / ".gitignore").write_text(".fedfleet/\nruns/\n__pycache__/\n", encoding="utf-8")  # .fedfleet has private keys
+
+
+def _copy_example(name: str, to: Path | None) -> Path:
+    """Copy an example into a new directory, by default ``examples/NAME``, and return that."""
+    known = resources.names("examples")
+    if name not in known:
+        raise ConfigError(f"unknown example {name}", hint=f"available: {', '.join(known)}")
+    to = to or Path("examples") / name
+    if to.exists():
+        raise ConfigError(f"{to} already exists", hint=f"choose another directory: fl init examples/{name} DIR")
+    with _staged(to) as part:
+        shutil.copytree(resources.folder("examples") / name, part, ignore=shutil.ignore_patterns("__pycache__"))
+    return to
+
+
+@contextlib.contextmanager
+def _staged(to: Path) -> Iterator[Path]:
+    """Yield a path at which to create a directory, whose content moves to ``to`` only if the block succeeds."""
+    is_kept = to.is_dir()  # an empty directory is not replaced, because it may be a shell's working directory
+    part = to / ".part" if is_kept else to.with_name(f".{to.name}.part")
+    try:
+        shutil.rmtree(part, ignore_errors=True)
+        yield part
+        for path in list(part.iterdir()) if is_kept else [part]:
+            path.rename(to / path.relative_to(part))
+    except OSError as err:
+        raise storage_error(to, err) from err
+    finally:
+        shutil.rmtree(part, ignore_errors=True)
+
+
+def _example_title(folder: Path) -> str:
+    """Return the heading of an example's README."""
+    return (folder / "README.md").read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+
+
+def copy_script_module(directory: Path) -> Path:
+    """Write the module that a script imports, replacing any existing copy."""
+    source = resources.HERE / "tasks/script/supplied" / _SCRIPT_MODULE_FILE
+    write_atomic(directory / _SCRIPT_MODULE_FILE, source.read_bytes(), mode=0o644)
+    return directory / _SCRIPT_MODULE_FILE
+
+
+def _prepare_script(file: Path, to: Path | None, *, as_json: bool) -> None:
+    """Add the module next to a script, and a run file unless there is one. The script is not changed."""
+    if to is not None:
+        raise ConfigError("fl init writes a script's files next to it", hint="leave DIR out")
+    if not file.is_file():
+        raise ConfigError(f"no such file: {file}", hint="for a sample project, run fl init script")
+    script.name_of(file.name)
+    written = [copy_script_module(file.parent)]
+    run_file = file.with_name("run.toml")
+    if not run_file.exists():
+        write_atomic(run_file, _SCRIPT_RUN_FILE.format(name=file.name), mode=0o644)
+        written.append(run_file)
+    files = [str(path) for path in written]
+    text = "\n  ".join([f"Wrote {' and '.join(files)}.\nNext steps:", *_SCRIPT_STEPS])
+    result = {"directory": str(file.parent), "files": files, "next_steps": list(_SCRIPT_STEPS)}
+    print_result(result, lambda: console.print_text(text), as_json=as_json)

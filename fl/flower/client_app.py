@@ -172,6 +172,6 @@ def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[T
         return task, None
     key = context.run_id, repr(job.task), job.training.get("device"), site, site.num_rounds
     kept = for_request(key, create)
-    if isinstance(kept.task, Analysis):  # an analysis has its ``RowCache``
+    if isinstance(kept.task, Analysis):  # an analysis caches its rows in ``fl.analyses.query``
         return kept.task, None
     return kept.task, kept

@@ -13,21 +13,25 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
+from packaging.requirements import Requirement
 
 from fl import disclosure
+from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.encoding import rounding_for
+from fl.aggregation.exchange import Exchange
 from fl.aggregation.secure import Credentials
 from fl.aggregation.site_state import state_ref_for
 from fl.aggregation.waiting.deadlines import deadline_for
 from fl.config import to_dict
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
-from fl.flower import project_requirements
+from fl.flower.apps import unmet_requirements
+from fl.flower.apps.environment import Declaration
 from fl.flower.grid import capacity
 from fl.flower.grid.grid_sites import GridSites
 from fl.flower.grid.sent_base import SentBase
@@ -35,6 +39,9 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import checkpoint, events, live, spool
 from fl.journal.event_log import Journal, load_config
 from fl.projects import manifest, plugins, uploads
+from fl.projects.manifest import Manifest
+from fl.protocol.operations import Ping
+from fl.protocol.requirements import REPORT_KEY, Report
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, ineffective_keys
 from fl.runfile.timeouts import Timeouts
@@ -109,7 +116,7 @@ def main(grid: Grid, context: Context) -> None:
         )
         engine.exchange.metric_names = outline.metric_names
         if project and project.requirements:
-            engine.preflight = partial(project_requirements.check, engine.exchange, config, project)
+            engine.preflight = partial(_check_requirements, engine.exchange, config, project)
         engine.run()
     sites.close()
 
@@ -231,3 +238,39 @@ def _complete_if_budget_spent() -> Iterator[None]:
 
 def _credentials(config: RunConfig, directory: str) -> Credentials | None:
     return Credentials.from_directory(Path(directory)) if config.has_masked_sums and directory else None
+
+
+def _check_requirements(exchange: Exchange, config: RunConfig, project: Manifest) -> None:
+    """Check a project's requirements at the sites before a run's first round or sum, and journal the warnings.
+
+    A site knows the unmet ones once it has admitted the project's code.
+
+    Raises:
+        RunError: If no site can import the task.
+    """
+    state = exchange.journal.state
+    if any(entry.opened for entry in state.rounds.values()) or state.sums or state.measured:
+        return
+    if config.kind.has_rounds:
+        sites = exchange.await_sites("checking the sites for [code]")
+    elif config.measure and config.measure.cohort:  # only a sample of the sites may be asked
+        return
+    else:
+        sites = exchange.online()
+    reports = _requirement_reports(exchange, config, sites)
+    declaration = Declaration(requirements=dict(enumerate(map(Requirement, project.requirements))))
+    unmet_requirements.require_one_site(
+        declaration, reports, "task", then="; then fl run resume, which needs no new approval"
+    )
+    for warning in unmet_requirements.limited(unmet_requirements.site_warnings(declaration, reports, "task")):
+        exchange.warn(warning)
+
+
+def _requirement_reports(exchange: Exchange, config: RunConfig, sites: Sequence[str]) -> dict[str, Report]:
+    """Return each site's report, after its owner's decision."""
+    aggregator = Aggregator(exchange, dataclasses.replace(config, privacy=None), None)
+    aggregator.label = "project"
+    failures: dict[str, str] = {}
+    replies = aggregator.ask(Ping(with_requirements=True), sites, failures)
+    reports = {reply.site: Report.decode(reply.report.get(REPORT_KEY)) for reply in replies}
+    return reports | {site: Report(unchecked=reason) for site, reason in failures.items()}

@@ -9,16 +9,16 @@ import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, Protocol
 
 import numpy as np
 
-from fl.arrays import F32, ArrayFile, ArrayWriter, Layout, write_arrays
+from fl.arrays import BLOCK, F32, ArrayFile, ArrayWriter, Layout, write_arrays
 from fl.causes import Cause
 from fl.errors import JournalError, RunError
-from fl.journal import events, finite, spool
+from fl.journal import events, spool
 from fl.journal.event_log import Journal, round_directory
 from fl.metrics.combining import mean_of_sites
 from fl.strategies.base import Strategy, Update
@@ -158,7 +158,7 @@ def commit(
                 if not spool.is_finite(part):
                     last_model = model.path.relative_to(journal.directory)
                     raise RunError(
-                        f"round {number} was not committed: {_not_finite(name)}; {finite.describe_largest(updates)}",
+                        f"round {number} was not committed: {_not_finite(name)}; {_describe_largest_update(updates)}",
                         hint="lower the learning rates, leave out a faulty site or use a robust strategy; a new run "
                         f"can start from the journal's {last_model} as run.initial_model",
                         code="not_finite",
@@ -208,13 +208,35 @@ def check_finite(journal: Journal) -> None:
         return
     for name in (MODEL, *committed.state_digests):
         with ArrayFile(round_directory(journal.directory, number) / file_name(name)) as file:
-            if not finite.is_finite(file):
+            if not _is_finite(file):
                 raise RunError(
                     f"cannot resume after round {number}: {_not_finite(name)}",
                     hint="start a new run, with lower learning rates or a robust strategy",
                     code="not_finite",
                     cause=Cause.NOT_FINITE,
                 )
+
+
+def _is_finite(file: ArrayFile) -> bool:
+    """Return whether all values in a file are finite. Each update is, but a sum or a square of them can overflow."""
+    return all(np.isfinite(block).all() for block in _blocks(file.vector_P, file.release))
+
+
+def _describe_largest_update(updates: Sequence[Update]) -> str:
+    """Name the update with the largest absolute value, which is the likely cause of an overflow."""
+    magnitudes = {
+        update.site: max(float(np.abs(block).max()) for block in _blocks(update.vector_P, update.release))
+        for update in updates
+    }
+    site = max(magnitudes, key=magnitudes.__getitem__)
+    subject = "the aggregated update" if site == spool.SUM else f"the largest update, from {site},"
+    return f"{subject} has values up to {magnitudes[site]:.2g}"
+
+
+def _blocks(vector_P: F32, release: Callable[[], None]) -> Iterator[F32]:
+    for start in range(0, len(vector_P), BLOCK):
+        yield vector_P[start : start + BLOCK]
+        release()
 
 
 def _next_variables(journal: Journal, number: int, strategy: Strategy, model: Layout, updates: Sequence[Update]) -> F32:

@@ -10,17 +10,18 @@ import json
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from fl import __version__, console
 from fl.config import load, located, read_toml, to_dict
 from fl.errors import ConfigError
+from fl.metrics.estimates import Evidence
 from fl.report import formatting
 from fl.report.analysis import AnalysisResult, analysis_tables, labels
 from fl.report.csv_format import table_csv
-from fl.report.evidence import files as evidence_files
+from fl.report.evidence import figures, tables
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
 from fl.report.kinds import RESULT_FORMATS
@@ -222,12 +223,34 @@ def _evidence_files(summary: RunSummary) -> _Files:
     """Return the tables, figures and methods paragraph of a run's evidence."""
     assert summary.evidence
     files: _Files = {}
-    makers = list(evidence_files.makers(summary.evidence, summary.methods))
+    makers = list(_evidence_makers(summary.evidence, summary.methods))
     names = list(dict.fromkeys(name for _, name, _ in makers))
     endings = dict(zip(names, table_file_names(names), strict=True))
     for kind, name, make in makers:
         files.setdefault(kind, []).append((f"-{endings[name]}", functools.partial(_without_facts, make)))
     return files
+
+
+def _evidence_makers(evidence: Evidence, methods: str) -> Iterator[tuple[Format, str, Callable[[], str | bytes]]]:
+    """Yield each file's format, its name without a prefix, and the function that returns its content."""
+    if evidence.intervals.units:
+        yield "csv", "intervals", functools.partial(tables.intervals_csv, evidence)
+    if evidence.baseline and evidence.baseline.units:
+        yield "csv", "baseline", functools.partial(tables.baseline_csv, evidence.baseline)
+    if evidence.roc_curve:
+        columns = ("false_positive_rate", "true_positive_rate")
+        yield (
+            "csv",
+            figures.roc_name(evidence),
+            functools.partial(table_csv, columns, evidence.roc_curve, is_exact=True),
+        )
+    if evidence.calibration_curve:
+        groups = [(group.predicted, group.observed, group.count) for group in evidence.calibration_curve]
+        yield "csv", "calibration", functools.partial(table_csv, ("predicted", "observed", "rows"), groups)
+    for name, (title, draw) in figures.drawings(evidence).items():
+        for kind in figures_module.FORMATS:
+            yield kind, name, functools.partial(figures_module.saved, draw, title, kind)
+    yield "txt", "methods", lambda: f"{methods}\n"
 
 
 def _without_facts(make: Callable[[], str | bytes], _facts: object) -> str | bytes:

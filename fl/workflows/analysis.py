@@ -36,13 +36,12 @@ from fl.data import logarithms, row_rule
 from fl.errors import FLError, RunError
 from fl.journal import checkpoint, events, spool, upgrade
 from fl.protocol.contributors import FEW_SITES
-from fl.protocol.operations import OUTPUT_CONTROL
+from fl.protocol.operations import OUTPUT_CONTROL, WITHHELD_SUBGROUPS
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.system.formatting import join_names, one_line
 from fl.tasks import registry
-from fl.workflows import withheld
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner
 from fl.workflows.queries import SingleQuery
@@ -374,8 +373,8 @@ def _fit_with_output_control(
             "sites": sorted(check.site for check in checks),
         }
         if isinstance(workflow.analysis, Study):
-            omission = withheld.agree(workflow.analysis, checks, is_masked=is_masked)
-            for warning in withheld.warnings(workflow.analysis, omission):
+            omission = _agree_on_omission(workflow.analysis, checks, is_masked=is_masked)
+            for warning in _omission_warnings(workflow.analysis, omission):
                 exchange.warn(warning)
             if omission.columns:
                 stored["omission"] = to_dict(omission)
@@ -388,6 +387,23 @@ def _fit_with_output_control(
     if isinstance(workflow.analysis, Study):
         return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
     return runner.fit(workflow, prepare=prepare)
+
+
+def _agree_on_omission(study: Study, checks: Sequence[Reply], *, is_masked: bool) -> Omission:
+    """Return the smallest omission that all sites accept, according to their data checks."""
+    named = []
+    for check in checks:
+        if isinstance(withheld := check.report.get(WITHHELD_SUBGROUPS), list):
+            named += withheld
+    columns = tuple(sorted(column for column in study.subgroup_columns() if column in named))
+    return Omission(columns, includes_table_one=not is_masked)
+
+
+def _omission_warnings(study: Study, omission: Omission) -> Iterator[str]:
+    """Name each Table 1 that has no result, and therefore no note."""
+    for name, table in study.reduced_tables(omission).items():
+        if not table["columns"]:
+            yield f"the table {name} is left out, because it would reveal withheld subgroups; [secagg] prevents that"
 
 
 def _store_model(exchange: Exchange, model: Arrays, kind: str) -> Path:

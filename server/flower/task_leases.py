@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fl.errors import StorageError
-from fl.flower.wire.leases import renew_task_leases
+from fl.flower.wire.database import renew_task_leases
 from fl.system.processes.supervision import python
 
 

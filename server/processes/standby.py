@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from fl.errors import StorageError
-from fl.flower.wire import database, leases
+from fl.flower.wire import database
 from fl.system.handles import Closing
 from fl.system.processes.supervision import Group
 from server.home import Home
@@ -98,7 +98,7 @@ class Standby(Closing):
     def _start(self) -> None:
         self._busy_at, self._is_up = time.monotonic(), False
         with contextlib.suppress(StorageError):  # the nodes are then offline until their next heartbeats
-            leases.extend_node_leases(self._home.superlink_database, self._busy_at - self._stopped_at)
+            database.extend_node_leases(self._home.superlink_database, self._busy_at - self._stopped_at)
         self._home.standby.unlink(missing_ok=True)
         self._say("starting SuperLink")
         if self._listening is None:

@@ -148,7 +148,7 @@ def _statistics_file(path: Path, request: ReaderArguments, keep: Sequence[str] |
 
 
 def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
-    sheet, names, rows, _, (top, left) = workbook.read_sheet_with_origin(path, request)
+    sheet, names, rows, _, (top, left) = workbook.read_sheet(path, request)
     selection = Selection.of(path, names, request.columns, keep)
     numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
     shown = padded.read(path, sheet) if numeric else {}

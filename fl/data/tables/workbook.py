@@ -15,7 +15,7 @@ from fl.system.installation.extras import require
 
 def read(path: Path, request: ReaderArguments) -> Table:
     """Read the requested columns of a workbook."""
-    sheet, names, rows, titles = read_sheet(path, request)
+    sheet, names, rows, titles, _ = read_sheet(path, request)
     table = {
         column: cells.to_arrow(
             [row[place] for row in rows], is_number=request.parses_as_number(column), is_text=request.is_text(column)
@@ -26,19 +26,15 @@ def read(path: Path, request: ReaderArguments) -> Table:
     return Table.of(path, table, request, [f"sheet {sheet}"], left_out=left_out)
 
 
-def read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], list[list[Any]], int]:
-    """Return the name, header, data rows and number of title rows of the sheet that has the requested columns.
+def read_sheet(path: Path, request: ReaderArguments) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
+    """Read the sheet that has the requested columns.
+
+    Returns:
+        Its name, header, data rows and number of title rows, and the row and the column of its first data cell.
 
     Raises:
         TaskError: If it cannot be read, or not exactly one sheet has all the columns.
     """
-    return read_sheet_with_origin(path, request)[:4]
-
-
-def read_sheet_with_origin(
-    path: Path, request: ReaderArguments
-) -> tuple[str, list[str], list[list[Any]], int, tuple[int, int]]:
-    """As ``read_sheet``, followed by the row and the column of the first data cell in the sheet."""
     require("python_calamine", extra="tables")
     import python_calamine as calamine
 

@@ -33,8 +33,6 @@ from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore
 
-READ_BYTES = 4 << 20
-
 UPDATE, VECTOR = "update", "vector"
 """The kinds of reply attachment."""
 
@@ -139,13 +137,6 @@ def read_update(path: Path, digest: str) -> Arrays:
     except (JournalError, RecursionError) as err:
         path.unlink(missing_ok=True)
         raise ValueError("its file is not an update") from err
-
-
-def read_chunks(path: Path) -> Iterator[bytes]:
-    """Yield an uploaded masked vector in chunks of a few megabytes."""
-    with path.open("rb", buffering=0) as file:
-        while piece := file.read(READ_BYTES):
-            yield piece
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

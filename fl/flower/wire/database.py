@@ -1,6 +1,7 @@
 """Direct access to SuperLink's SQLite database, for operations that its API lacks.
 
-``run_configs`` and ``output`` read the logs of runs with their timestamps, also while SuperLink is stopped.
+``run_configs`` and ``output`` read the logs of runs with their timestamps, also while SuperLink is stopped. Leases
+are extended only while it is stopped, because it counts its own downtime as missed heartbeats.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import contextlib
 import json
 import sqlite3
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +26,9 @@ OUTPUT_SQL = """
 SELECT timestamp, log FROM task_logs JOIN run ON task_logs.task_id = run.primary_task_id WHERE run.run_id = ?
 ORDER BY timestamp
 """
+
+TASK_LEASE = timedelta(seconds=120)
+"""A minute for SuperLink to start, and the minute that it allows between two heartbeats (flwr 1.42)."""
 
 
 def tasks(database: Path) -> tuple[int, dict[int, bool]]:
@@ -64,3 +69,23 @@ def opened(path: Path, table: str) -> Iterator[sqlite3.Connection | None]:
             yield db if found else None
     except sqlite3.Error as err:
         raise StorageError(f"cannot use {path}: {err}", hint="move it away if it is damaged") from err
+
+
+def extend_node_leases(database: Path, seconds: float) -> None:
+    """Keep the online nodes online for longer; raises ``StorageError``."""
+    with opened(database, "node") as db:
+        if db is not None:
+            db.execute("UPDATE node SET online_until = online_until + ? WHERE status = 'online'", (seconds,))
+
+
+def renew_task_leases(database: Path) -> None:
+    """Give each running ServerApp time for its next heartbeat; raises ``StorageError``.
+
+    A task that is only claimed is left to expire, because SuperLink then offers it to the executor again.
+    """
+    until = (datetime.now(UTC) + TASK_LEASE).isoformat(sep=" ")
+    with opened(database, "task") as db:
+        if db is not None:
+            db.execute(
+                "UPDATE task SET active_until = ? WHERE running_at IS NOT NULL AND finished_at IS NULL", (until,)
+            )

@@ -5,25 +5,30 @@ from __future__ import annotations
 import errno
 import hashlib
 import importlib
+import logging
 import os
 import tempfile
+import threading
 import types
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import httpx
 from flwr.app import Context
 from flwr.serverapp import Grid
 from flwr.superlink.cli.flwr_serverapp import flwr_serverapp
 
 from fl.flower.wire import bundles
+from fl.flower.wire.lease import HEARTBEAT
 from fl.flower.wire.leftovers import APPS
 from fl.flower.wire.retries import retry_cut_connections
-from fl.flower.wire.stopping import silence_revoked_token
 from fl.system.files import state_directory, storage_error
 
 Run = Callable[[Grid, Context, str], Context]
 """Takes the app's Grid, its context, and where its ServerApp is (``module:attribute``)."""
+
+_RUNTIME_API = HEARTBEAT.rpartition("/")[0] + "/"
 
 
 def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
@@ -48,7 +53,7 @@ def run_process(around: Callable[[Run, Grid, Context, str], Context]) -> None:
     module.install_from_fab = _install
     module.get_project_dir = lambda _name, _version, digest: _apps_directory() / digest
     retry_cut_connections()
-    silence_revoked_token()
+    _silence_revoked_token()
     flwr_serverapp()
 
 
@@ -122,3 +127,29 @@ def _install(content: bytes, *, skip_prompt: bool) -> None:
     except OSError as err:
         if err.errno not in (errno.EEXIST, errno.ENOTEMPTY):  # these mean that an earlier run has installed the app
             raise storage_error(apps / "app", err) from err
+
+
+def _silence_revoked_token() -> None:
+    """Keep the expected errors of a stopped or paused ServerApp out of its run's log.
+
+    SuperLink stops a run by revoking its task's token. Flower ends the process at the first status 401, but then still
+    uploads the last log lines and the task's output. Those calls fail too, one with a traceback from its thread.
+    """
+    report = threading.excepthook
+
+    def report_others(failure: threading.ExceptHookArgs) -> None:
+        if not _is_revoked(failure.exc_value):
+            report(failure)
+
+    threading.excepthook = report_others
+    logging.getLogger("flwr").addFilter(_is_unexpected)
+
+
+def _is_revoked(err: BaseException | None) -> bool:
+    if not isinstance(err, httpx.HTTPStatusError):
+        return False
+    return err.response.status_code == httpx.codes.UNAUTHORIZED and err.request.url.path.startswith(_RUNTIME_API)
+
+
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    return not (str(record.msg).startswith("Failed to push task output") and "401 Unauthorized" in record.getMessage())

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 from typing import Any, cast
 
-from flwr.app import Context, Error, Message, Metadata, RecordDict, UserConfig
+from flwr.app import Context, Message, RecordDict, UserConfig
 from flwr.app.message import make_message
 from flwr.clientapp import ClientApp
 from flwr.common.constant import SUPERLINK_NODE_ID
@@ -29,30 +28,6 @@ def entries(record: Any) -> dict[str, Any]:
 def set_source(message: Message, node_id: int) -> None:
     """Change a message's sender."""
     vars(message.metadata)["_src_node_id"] = node_id
-
-
-def no_reply(run_id: int, reply_to: str, code: int, reason: str, *, to: Metadata | None = None) -> Message:
-    """Create the error reply that SuperLink itself sends for a message without a reply.
-
-    Args:
-        run_id: The run id.
-        reply_to: The original message's id.
-        code: A key of ``messages.FAILURES``.
-        reason: The error text.
-        to: The original message's metadata, if known.
-    """
-    metadata = Metadata(
-        run_id=run_id,
-        message_id="",
-        src_node_id=SUPERLINK_NODE_ID,
-        dst_node_id=SUPERLINK_NODE_ID,
-        reply_to_message_id=reply_to,
-        group_id=to.group_id if to else "",
-        created_at=time.time(),
-        ttl=0.0,
-        message_type=to.message_type if to else "system",
-    )
-    return make_message(metadata, error=Error(code=code, reason=reason))
 
 
 def run_with_ray(

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fl import console
 from fl.config.names import printable
 from fl.console import Table
-from fl.metrics import APPROXIMATE_AUROC
+from fl.metrics import APPROXIMATE_AUROC, direction_of
 from fl.metrics.combining import SITE_MEAN
 from fl.metrics.estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.metrics.pooled import MEAN_METRICS
@@ -120,6 +120,26 @@ def _of_mean(name: str) -> str:
     """Name the sites' mean of a metric. It equals the pooled metric only if that is a mean over rows."""
     is_pooled = name in (*MEAN_METRICS, "brier") or name.endswith(SITE_MEAN)
     return name if is_pooled else name + SITE_MEAN
+
+
+def verdict(name: str, comparison: LocalComparison, directions: Mapping[str, str]) -> str:
+    """Answer a site's question for one metric."""
+    difference = comparison.difference
+    label = "AUROC" if name == "auroc" else name.replace("_", " ")
+    if difference.value is None or difference.lower is None or difference.upper is None:
+        return f"The comparison by {label} is unavailable, because {difference.cause}."
+    numbers = (
+        f"the {label} is {number(comparison.federated)} against {number(comparison.local)}, "
+        f"and the difference lies between {number(difference.lower, like=difference)} and "
+        f"{number(difference.upper, like=difference)} with 95 % confidence"
+    )
+    if difference.lower <= 0 <= difference.upper:
+        return f"This site's data does not show whether the federated model is better than the site's own: {numbers}."
+    if not (direction := direction_of(name, directions)):
+        side = "higher" if difference.value > 0 else "lower"
+        return f"The federated model has a {side} {label} than this site's own: {numbers}."
+    is_better = (difference.value > 0) == (direction == "higher")
+    return f"The federated model is {'better' if is_better else 'worse'} than this site's own: {numbers}."
 
 
 def comparison_causes(metrics: Mapping[str, LocalComparison]) -> list[str]:

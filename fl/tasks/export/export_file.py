@@ -111,14 +111,10 @@ def selftest_inputs(inputs: GraphInputs) -> GraphInputs:
     return {name: values[:rows] for name, values in inputs.items()}
 
 
-def name_interface(graph: onnx.GraphProto, inputs: Sequence[str], output: str, *, stack: bool) -> None:
-    """Name a graph's inputs and its output. With ``stack``, its only input has them as columns."""
-    name_inputs_and_outputs(graph, inputs, [output], stack=stack)
-
-
 def name_inputs_and_outputs(
     graph: onnx.GraphProto, inputs: Sequence[str], outputs: Sequence[str], *, stack: bool
 ) -> None:
+    """Name a graph's inputs and outputs. With ``stack``, its only input has the inputs as columns."""
     while not set(inputs).isdisjoint(outputs):
         outputs = [f"{name}_" for name in outputs]
     if stack:
@@ -149,25 +145,19 @@ def serialise(
     return bytes(model.SerializeToString(deterministic=True))
 
 
+def _named(values: F64 | GraphInputs, manifest: Manifest) -> GraphInputs:
+    return values if isinstance(values, Mapping) else {manifest.output_name: values}
+
+
 def write_verified(
-    content: bytes, out: Path, inputs: GraphInputs, expected: F64, scores: F64, *, is_preprocessing_verified: bool
+    content: bytes, out: Path, batches: Sequence[_Batch], *, is_preprocessing_verified: bool
 ) -> Exported:
-    """Load a file as prediction does, compare its outputs with ``expected``, and replace ``out`` atomically.
+    """Load a file as prediction does, compare its outputs with each batch's, and replace ``out`` atomically.
 
     Raises:
         TaskError: If the file fails its verification.
         StorageError: If it cannot be written.
     """
-    return write_verified_batches(content, out, [(inputs, expected, scores)], is_preprocessing_verified)
-
-
-def _named(values: F64 | GraphInputs, manifest: Manifest) -> GraphInputs:
-    return values if isinstance(values, Mapping) else {manifest.output_name: values}
-
-
-def write_verified_batches(
-    content: bytes, out: Path, batches: Sequence[_Batch], is_preprocessing_verified: bool
-) -> Exported:
     try:
         predictor = Predictor(content)
         max_error = max(_verify(predictor, batch) for batch in batches)

@@ -24,41 +24,10 @@ from fl.predict.schema import TOKEN_INPUTS
 from fl.tasks.export.export_file import OPSET, check_size, name_inputs_and_outputs
 
 
-class WithOutput(nn.Module):
-    """Turns a serving module's result into the graph's output: ``probabilities`` ``(N, C)``, or ``value`` ``(N,)``."""
-
-    def __init__(self, module: nn.Module, *, is_classifier: bool) -> None:
-        super().__init__()
-        self.module, self.is_classifier = module, is_classifier
-
-    def forward(self, inputs: Sequence[Tensor]) -> Tensor:
-        """Apply the module to one tensor per graph input."""
-        outputs: Tensor = self.module(*inputs)
-        return outputs.float().softmax(dim=1) if self.is_classifier else outputs.double().flatten()
-
-
 def arguments(inputs: Mapping[str, npt.NDArray[Any]], *, stack: bool) -> list[Tensor]:
     """Convert graph inputs to the arguments of a serving module; see ``ServingModule.stack_inputs``."""
     tensors = [torch.tensor(values) for values in inputs.values()]
     return [torch.stack(tensors, dim=1)] if stack else tensors
-
-
-def convert(
-    module: WithOutput, inputs: Mapping[str, npt.NDArray[Any]], *, sequences: Sequence[str] = (), stack: bool = False
-) -> onnx.ModelProto:
-    """Trace a module, with a dynamic batch size.
-
-    Args:
-        module: The module, in evaluation mode.
-        inputs: An example of each graph input, by name, with at least two rows.
-        sequences: The inputs whose second dimension is dynamic too.
-        stack: Whether the module takes the inputs as the columns of one tensor.
-
-    Raises:
-        TaskError: If the module is too large, or torch cannot export it.
-    """
-    axes = {name: [0, 1] if name in sequences else [0] for name in inputs}
-    return trace_module(module, inputs, axes, ["probabilities" if module.is_classifier else "value"], stack=stack)
 
 
 def trace_module(
@@ -69,7 +38,18 @@ def trace_module(
     *,
     stack: bool,
 ) -> onnx.ModelProto:
-    """Trace a module, given the dynamic axes of each input and the names of the outputs."""
+    """Trace a module.
+
+    Args:
+        module: The module, in evaluation mode.
+        inputs: An example of each graph input, by name, with at least two rows.
+        axes: The dynamic axes of each input.
+        outputs: The names of the outputs.
+        stack: Whether the module takes the inputs as the columns of one tensor.
+
+    Raises:
+        TaskError: If the module is too large, or torch cannot export it.
+    """
     check_size(sum(tensor.nbytes for tensor in itertools.chain(module.parameters(), module.buffers())))
     tensors = arguments(inputs, stack=stack)
     dynamic = [axes[name] for name in inputs][: len(tensors)]

@@ -194,4 +194,4 @@ def _write(serving: ServingModule, manifest: Manifest, references: list[Referenc
     content = export_file.serialise(
         model, manifest, inputs, expected, tokenizer=serving.tokenizer if has_text else None
     )
-    return export_file.write_verified_batches(content, out, checks, serving.examples is not None)
+    return export_file.write_verified(content, out, checks, is_preprocessing_verified=serving.examples is not None)

@@ -11,14 +11,16 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from fl.arrays import F64, I64
 from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
-from fl.metrics import combining, example_parts, pooled, weighted_mean
+from fl.metrics import combining, example_parts, pooled, ranking, weighted_mean
 from fl.tasks.base import Task, overrides, uses_training_step
 from fl.tasks.data import batches
 from fl.tasks.data.loading import structure
 from fl.tasks.trainer import output_capture, own_loss
-from fl.tasks.trainer.class_sums import ClassSums
 from fl.tasks.trainer.custom_metrics import Corrections, CustomMetrics, Examples, OnEitherDevice, halves
 from fl.tasks.trainer.example_values import ExampleValues
 from fl.tasks.user_code import code
@@ -39,6 +41,8 @@ ADDITIVITY_CHECKS, ADDITIVITY_TOLERANCE = 8, 0.02
 
 Measurement = dict[str, Any]
 """One micro-batch: ``count``, ``means`` and, for pooled metrics, ``predictions``, ``ratios`` and their ``halves``."""
+
+MAX_JOINED_VALUES = 1 << 22
 
 
 class AutocastError(TaskError):
@@ -89,7 +93,7 @@ class LossAndMetrics:
         self._pending_values = 0
         self.means: list[tuple[int, dict[str, float]]] = []
         self._sums: list[dict[str, float]] = []
-        self._class_sums = ClassSums()
+        self._class_sums = _ClassSums()
         self.ranking: dict[str, float] = {}
         """After ``result``, the AUROC and AUPRC of these examples, for which the sums may be too coarse."""
         self._outputs: Any = None
@@ -368,6 +372,44 @@ class LossAndMetrics:
                 public=True,
             )
         return [self._copy(tensor) for tensor in pair]
+
+
+class _ClassSums:
+    """One evaluation's sums for metrics of classes, from joined batches, because ties between scores span batches.
+
+    Shape letters: N examples, C classes.
+    """
+
+    def __init__(self) -> None:
+        self._batches: list[tuple[F64, I64]] = []
+        self._num_values = 0
+        self._sums: list[dict[str, float]] = []
+
+    def add(self, names: Sequence[str], scores_NC: F64, targets_N: I64) -> None:
+        """Add a batch; raises a ``TaskError`` if the shapes do not match."""
+        pooled.check_scores(names, scores_NC, targets_N)
+        if self._batches and (self._num_values > MAX_JOINED_VALUES or scores_NC.shape[1] != self._num_classes):
+            self._sums.append(pooled.classification_sums(names, *self._joined()))
+            self._batches = []
+            self._num_values = 0
+        self._batches.append((scores_NC, targets_N))
+        self._num_values += scores_NC.size
+
+    def result(self, names: Sequence[str]) -> tuple[dict[str, float], dict[str, float]]:
+        """Return the site's own AUROC and AUPRC, if ``names`` has them and all scores are stored, and the sums."""
+        if not self._batches:
+            return {}, {}
+        joined = self._joined()
+        sums = pooled.add_sums([*self._sums, pooled.classification_sums(names, *joined)])
+        return {} if self._sums else ranking.own_values(names, sums, *joined), sums
+
+    @property
+    def _num_classes(self) -> int:
+        return int(self._batches[0][0].shape[1])
+
+    def _joined(self) -> tuple[F64, I64]:
+        scores, targets = zip(*self._batches, strict=True)
+        return np.concatenate(scores), np.concatenate(targets)
 
 
 @contextlib.contextmanager

@@ -29,7 +29,6 @@ from fl.tasks.runtime.meter import Meter
 from fl.tasks.trainer import (
     changes,
     first_step,
-    idleness,
     integer_buffers,
     lightning_module,
     loops,
@@ -43,8 +42,10 @@ from fl.tasks.trainer.measurements import AutocastError
 from fl.tasks.user_code import seeds
 
 if TYPE_CHECKING:
+    from torch import Tensor, nn
     from torch.utils.data import Dataset
 
+    from fl.tasks.trainer.loops.base import Loop
 
 log = logging.getLogger("fl.tasks.trainer.loop")  # the name by which programs configure it
 
@@ -172,7 +173,7 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
         evidence = rehearsal_evidence.wanted()
         is_watched = loop.may_replace_weights or evidence is not None
         watch = first_step.watched(model) if is_watched else contextlib.nullcontext()
-        activity = idleness.Watch(model)
+        activity = _IdlenessWatch(model)
         with changes.checked(task, model, work), own_generators, watch, Meter(device) as epochs_meter:
             metrics = loop.run(dataset, num_examples, work.progress)
         if evidence:
@@ -199,6 +200,34 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
     return TrainResult(
         update, num_examples, metrics, report, work.effort, num_drawn=loop.num_drawn, weight=weight, is_idle=is_idle
     )
+
+
+class _IdlenessWatch:
+    """Notes whether a training reaches a model's parameters, also if their values stay the same."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._marks = self._current_marks()
+        self._has_gradients = False
+
+    def after_training(self) -> None:
+        """Look at the gradients, before they are freed."""
+        self._has_gradients = any(parameter.grad is not None for parameter in self._model.parameters())
+
+    def is_idle(self, update: Arrays, loop: Loop, work: Work) -> bool:
+        """Return ``TrainResult.is_idle``. Buffers do not count, because they change without an optimiser."""
+        names = [name for name, _ in self._model.named_parameters() if name in update] or list(update)
+        if any(update[name].any() for name in names) or loop.is_warming_up or not work.training.learning_rate:
+            return False
+        is_written = self._current_marks() != self._marks
+        if work.site.round > 1:  # the model may have converged, unless the task's code has left it alone
+            return loop.may_replace_weights and not (is_written or self._has_gradients)
+        return not (loop.may_replace_weights and is_written)  # the task's own schedule may start at 0
+
+    def _current_marks(self) -> list[int]:
+        """Torch counts the writes to each tensor, except for those through ``data``."""
+        tensors: list[Tensor] = [*self._model.parameters()] or [*self._model.buffers()]
+        return [0 if tensor.is_inference() else tensor._version for tensor in tensors]
 
 
 def _with_settings(work: Work, **settings: Any) -> Work:

@@ -17,7 +17,6 @@ from fl.errors import TooFewSitesError
 from fl.journal.event_log import load_state
 from fl.protocol.operations import RunQuery
 from fl.protocol.port import Failure
-from fl.workflows import withheld
 from fl.workflows.analysis import FitAnalysis, _FitStudy
 from tests.support.policies import STRICT_UNMASKED
 from tests.support.rounds import fits
@@ -282,7 +281,7 @@ def test_a_site_refuses_a_query_that_leaves_out_too_little(create, asked, declar
 @extended
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_centre_that_ignores_the_data_check_gets_a_refusal(create, monkeypatch, secure):
-    monkeypatch.setattr(withheld, "agree", lambda *_, **__: Omission())
+    monkeypatch.setattr("fl.workflows.analysis._agree_on_omission", lambda *_, **__: Omission())
     study = create(GLM, secure=secure)
     with pytest.raises(TooFewSitesError, match=r"a subgroup by old has too few data .* remove these subgroups"):
         study.serve()

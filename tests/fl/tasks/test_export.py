@@ -233,9 +233,9 @@ def test_a_diverged_model_is_refused(tmp_path):
 
 
 def test_a_model_above_two_gigabytes_is_refused_before_tracing():
-    module = onnx_graph.WithOutput(nn.Linear(30_000, 20_000, device="meta"), is_classifier=True)
+    module = nn.Linear(30_000, 20_000, device="meta")
     with pytest.raises(TaskError, match=r"it has 2\.40 GB"):
-        onnx_graph.convert(module, {"x": np.zeros((2, 30_000), np.float32)})
+        onnx_graph.trace_module(module, {"x": np.zeros((2, 30_000), np.float32)}, {"x": [0]}, ["value"], stack=False)
 
 
 @pytest.mark.parametrize(

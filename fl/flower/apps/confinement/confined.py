@@ -34,8 +34,6 @@ from fl.system.confinement.confined_memory import ContainerGuard
 from fl.system.files.file_errors import reading, writing
 from fl.workflows.confined import load_cpu_limit, load_grants
 
-SCRATCH = SCRATCH_DIRECTORY
-"""The child's temporary files while it runs. They are below ``REPLAY``, which backups leave out."""
 CHANNELS = 32
 """How many of the app's threads can be in a Grid call at once."""
 CHECK_INTERVAL_S = 0.5
@@ -129,7 +127,7 @@ def run_confined(
 @contextlib.contextmanager
 def _directories(run: Path) -> Iterator[tuple[Path, Path]]:
     """Create the output and scratch directories. The latter has a fixed path, because messages may contain it."""
-    files, scratch = run / FILES, run / SCRATCH
+    files, scratch = run / FILES, run / SCRATCH_DIRECTORY
     with writing(scratch):
         files.mkdir(exist_ok=True)
         scratch.parent.mkdir(mode=0o700, exist_ok=True)

@@ -28,6 +28,7 @@ MAX_REASON_CHARS = 1000
 _KINDS = typing.get_args(typing.get_type_hints(Observation)["kind"])
 _RETAINED_ERRORS = 64
 SCRATCH_DIRECTORY = Path(REPLAY, "scratch")
+"""The child's temporary files while it runs. They are below ``REPLAY``, which backups leave out."""
 
 
 class GridService:

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.data import data_warnings
-from fl.system.machine import forks, portable
+from fl.system.current_task import task_process
+from fl.system.machine import cgroup, forks, portable
+from fl.system.machine.cgroup import MIB
 from fl.tasks.data import batches
 from fl.tasks.data.loading import loaders
 from fl.tasks.data.loading.worker_settings import WorkerSettings
-from fl.tasks.trainer import prefetch
-from fl.tasks.trainer.workers import limits, transport
+from fl.tasks.trainer import prefetch, rank_processes
+from fl.tasks.trainer.workers import transport
 from fl.tasks.trainer.workers.hazards import Obstacle, WorkerError
 from fl.tasks.trainer.workers.process import WorkerProcess
 from fl.tasks.trainer.workers.reader import BatchReply, BatchRequest, Reader, WorkerReader, cache_of
@@ -29,6 +31,14 @@ if TYPE_CHECKING:
 
 MIN_AUTOMATIC_EXAMPLES = 256
 """A built-in dataset gets workers for an epoch that decodes at least this many examples, because forks take time."""
+
+MAX_AUTOMATIC_WORKERS = 8
+
+WORKER_BYTES = 32 * MIB
+"""An estimate of the pages that a worker does not share with the training process, apart from its batches."""
+
+MEMORY_SHARE = 0.5
+"""The workers' share of the free memory. Gradients, activations and the optimiser's state are not allocated yet."""
 
 
 @contextlib.contextmanager
@@ -49,7 +59,7 @@ def opened(
     batched = loaders.batched(data)
     is_cuda = device.type == "cuda"
     is_automatic = is_cuda and not (batched.workers or batched.collate) and cache_of(batched.dataset) is not None
-    settings = WorkerSettings(num_workers=limits.automatic()) if is_automatic else batched.workers
+    settings = WorkerSettings(num_workers=_automatic_workers()) if is_automatic else batched.workers
     is_sliced = type(batched.dataset) is TensorDataset and not batched.collate  # which is faster than any worker
     if is_sliced or not (settings and settings.num_workers):
         yield None
@@ -179,13 +189,15 @@ class Pool:
 
     def _allowed_size(self, requests: Sequence[BatchRequest]) -> int:
         wanted = min(self._settings.num_workers, len(requests))
-        size = limits.within_cpus(wanted)
+        size = _workers_within_cpus(wanted)
         limit = "CPU"
-        room_bytes = limits.free_bytes()
+        room_bytes = _free_bytes()
         if room_bytes is not None:
-            fitting = limits.within_memory(room_bytes, 0, 0)
+            fitting = _workers_within_memory(room_bytes, 0, 0)
             if fitting:
-                fitting = limits.within_memory(room_bytes, self._batch_bytes(requests), self._settings.prefetch_factor)
+                fitting = _workers_within_memory(
+                    room_bytes, self._batch_bytes(requests), self._settings.prefetch_factor
+                )
             if not fitting:
                 raise WorkerError(Obstacle.MEMORY)
             if fitting < size:
@@ -236,3 +248,39 @@ class Pool:
         else:
             advice = "; this affects only the speed" if local_detail else "; correct that, or set num_workers=0"
             data_warnings.warn(public + local_detail + advice, public=public + advice)
+
+
+def _workers_within_cpus(wanted: int) -> int:
+    """Return one worker for each allowed CPU at most. The number of cores is no limit, because workers may wait."""
+    limits = filter(None, [task_process.current().cpus, cgroup.cpu_limit()])
+    return min([wanted, *(max(1, cpus // _num_ranks()) for cpus in limits)])
+
+
+def _automatic_workers() -> int:
+    """Return the number of workers for a built-in dataset. One CPU is left to the thread that drives the GPU."""
+    cpus = _workers_within_cpus(max(1, portable.cpu_count() // _num_ranks()))
+    return min(MAX_AUTOMATIC_WORKERS, cpus - 1)
+
+
+def _free_bytes() -> int | None:
+    """Return the memory that this rank may still allocate; ``None`` without a limit."""
+    amounts = []
+    if memory_mib := task_process.current().memory_mib:
+        usage = cgroup.read_counters(portable.process_directory() / "smaps_rollup")
+        used_bytes = usage.get("Pss", 0) - usage.get("Pss_File", 0)
+        amounts.append(memory_mib * MIB // _num_ranks() - used_bytes)
+    if container := cgroup.memory_limit():
+        amounts.append((container.free_bytes() - container.margin_bytes) // _num_ranks())
+    return min(amounts, default=None)
+
+
+def _workers_within_memory(room_bytes: int, batch_bytes: int, prefetch_factor: int) -> int:
+    """Return how many workers fit. Each holds its examples and their batch, besides the batches that it has sent."""
+    worker_bytes = WORKER_BYTES + (2 + prefetch_factor) * batch_bytes
+    return max(0, int(room_bytes * MEMORY_SHARE) // worker_bytes)
+
+
+def _num_ranks() -> int:
+    """Return the number of ranks, which share the limits of the site's owner and of the container equally."""
+    ranks = rank_processes.current()
+    return ranks.size if ranks else 1

@@ -26,8 +26,8 @@ from flwr.supercore.run import Run
 
 from fl.errors import ProcessError, RunError, StorageError
 from fl.flower.apps.confinement import confined_wire
-from fl.flower.apps.confinement.confined import SCRATCH, Limits, run_confined
-from fl.flower.apps.confinement.confined_calls import GridService
+from fl.flower.apps.confinement.confined import Limits, run_confined
+from fl.flower.apps.confinement.confined_calls import SCRATCH_DIRECTORY, GridService
 from fl.flower.apps.confinement.confined_child import ProxyGrid
 from fl.flower.apps.grid import AppGrid, GridLayer, Observation
 from fl.flower.apps.process import run_app
@@ -385,7 +385,7 @@ def test_an_app_reads_only_its_bundle_and_grants_and_writes_only_its_output(tmp_
     assert ((files / "copy").read_text(), (files / "unflushed").read_text()) == ("granted", "flushed")
     assert stat.S_IMODE((files / "hidden").stat().st_mode) == 0o700
     assert not (files / "hidden" / "program").stat().st_mode & 0o7111
-    assert not (directory / SCRATCH).exists()
+    assert not (directory / SCRATCH_DIRECTORY).exists()
 
 
 @needs_confinement

@@ -34,7 +34,7 @@ from fl.tasks.interface.site import current_site
 from fl.tasks.per_example import sums
 from fl.tasks.trainer import rank_processes
 from fl.tasks.trainer.loop import initial_arrays
-from fl.tasks.trainer.workers import limits, pool, process, transport
+from fl.tasks.trainer.workers import pool, process, transport
 from fl.tasks.trainer.workers.hazards import Obstacle
 from simulations.world.pooled import PooledTask
 from tests.fl.tasks.trainer.test_loaders import (
@@ -386,7 +386,7 @@ def test_the_wait_for_batches_is_timed():
 
 def test_images_get_workers_for_a_gpu_until_they_are_cached(tmp_path, monkeypatch):
     monkeypatch.setattr(pool, "MIN_AUTOMATIC_EXAMPLES", 4)
-    monkeypatch.setattr(limits.portable, "cpu_count", lambda: 3)
+    monkeypatch.setattr(pool.portable, "cpu_count", lambda: 3)
     for number in range(20):
         (tmp_path / "ab"[number % 2]).mkdir(exist_ok=True)
         Image.effect_noise((8, 8), 40).save(tmp_path / "ab"[number % 2] / f"{number}.png")
