@@ -1,4 +1,4 @@
-"""Federated analytics: runs that query the sites' data, and the statistics that ``[data]`` needs before training.
+"""Federated analytics: queries of the sites' data, as runs of their own or as steps of other runs.
 
 The engines of all kinds call it. Each site first checks whether its data matches the run file. A workflow then runs
 on the sites that are ready. A site that fails or does not reply is listed in the result. The run continues without it,
@@ -36,7 +36,7 @@ from fl.metrics import pooled, risk_scores
 from fl.metrics.estimates import Intervals
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.tags import Tag, with_tag
-from fl.queries import Evaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
+from fl.queries import Evaluation, Query, Readiness, RowCount, Statistics, Vote, suppression
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
@@ -48,7 +48,7 @@ from fl.tasks.data.survey import Column
 from fl.tasks.registry import comparison
 from fl.tasks.weights import adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
-from fl.workflows import class_counts, complete_model, corrected_auroc, earlier_scaling, interval_step, standardisation
+from fl.workflows import class_counts, complete_model, corrected_auroc, interval_step, standardisation
 from fl.workflows.all_sites import AllSitesRunner
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.retry import CohortPolicy
@@ -66,10 +66,6 @@ RESULT, RECEIPT = "measured.json", "vote-receipt.json"
 
 OWN_UNITS = with_tag("each model's loss is in units of its own target_std; compare mae or rmse instead", Tag.OWN_UNITS)
 _CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
-
-
-class DeclinedError(RunError):
-    """Too few sites answer the query of ``[data]``, even for ``data.optional``."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -204,89 +200,6 @@ def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, a
     with contextlib.suppress(TooFewSitesError):  # the query reports the shortfall, with each site's reason
         CohortPolicy(lambda: asked, is_excused, on_failure).retry(exchange, attempt)
     return answers
-
-
-def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
-    """Compute the statistics that ``[data]`` needs. As for a round, wait for sites and their training windows.
-
-    An earlier run's are used instead if the query would reveal a site; see ``earlier_scaling``.
-
-    Raises:
-        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
-    """
-    data = config.data
-    assert data
-    analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
-    analytics.aggregator.is_optional = bool(data.optional)
-    purpose = "computing data statistics"
-    offer = earlier_scaling.load(exchange.journal.directory)
-
-    def sample_cohort() -> Sequence[str]:
-        return analytics.sample_cohort(
-            exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), data.cohort
-        )
-
-    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], tuple[Column, ...], Participation] | None:
-        answers = Participation()
-        analytics.find_ready(answers, "refused", asked)
-        masking = analytics.aggregator.masking
-        if offer and masking and offer.replaces_query(sites := masking.roster().intersection(answers.ready)):
-            exchange.warn(offer.explain(sites))
-            return None
-        num_available = len(set(asked) - exchange.closed().keys())
-        quorum = min(num_available, share_or_count(config.round.quorum, num_available))
-        analytics.aggregator.quorum = 1 if data.optional else quorum
-        try:
-            query = Moments(columns=analytics.agree_on_columns(answers), training_only=training_only or None)
-            found = analytics.run(SingleQuery(Step(query)), answers)
-        except TooFewSitesError as err:
-            if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
-                raise DeclinedError(err.message) from err
-            raise
-        for name, cause in found.basis.absent.items():
-            exchange.warn(
-                f"column {name} has no statistics for [data]: {cause}; each site therefore uses its own, which "
-                "prevents an export, unless task.scale or task.shares has the column"
-            )
-        if data.optional and (len(answers.sites) < quorum or analytics.aggregator.refusals):
-            exchange.warn(f"the statistics for [data] apply to all sites, but omit some{list_reasons(answers.without)}")
-        return found.value, query.columns, answers
-
-    training_only = bool(data.training_only) and holdout_of(exchange.split).is_default  # any other holdout implies it
-    found = analytics.runner.retry(purpose, sample_cohort, attempt)
-    earlier_scaling.discard(exchange.journal.directory)
-    if found is None:
-        assert offer
-        return analytics.write(Moments.kind, offer.reused(), Participation(sites=tuple(offer.result["sites"])))
-    result, columns, answers = found
-    has_target = bool(columns) and not columns[-1].is_input
-    # "agreed" holds the overrides of [task] that all sites then use, such as feature scales and classes.
-    min_cells = answers.min_cells()
-    agreed = standardisation.from_moments(
-        data, config.task, result["columns"], is_suppressed=bool(min_cells), has_target=has_target
-    )
-    if data.scale == "all" and len(columns) <= 1 and not agreed.keys() & {"scale", "target_std"}:
-        exchange.warn(
-            "data.scale has no effect: the task's survey has no input columns; "
-            'see "Statistics of all sites" in docs/reference/custom-tasks.md'
-        )
-    agreed |= _stable_split(config.task, agreed)
-    result = suppression.mark(result, min_cells, len(answers.sites)) | {"agreed": agreed}
-    log.info(
-        "computed statistics of %d rows at %d sites%s",
-        result["rows"],
-        len(answers.sites),
-        list_reasons(answers.without),
-    )
-    return analytics.write(Moments.kind, result, answers)
-
-
-def _stable_split(task: Mapping[str, Any], agreed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the override with which the split does not depend on the categories that were found."""
-    if not spec_of(task).has_split_categories or task.get("group") or "categories" not in agreed:
-        return {}
-    wanted = comparison.split_categories(task)
-    return {"split_categories": [wanted]} if wanted != agreed["categories"] or "split_categories" in task else {}
 
 
 def _is_hashed(split: str) -> bool:

@@ -1,6 +1,6 @@
 """Global standardisation: the feature scales, categories and classes that ``[data]`` derives from all sites' data.
 
-``fl.workflows.analytics`` computes them before round 1, as overrides of keys of ``[task]``, so a task needs no special
+``data_statistics`` computes them before round 1, as overrides of keys of ``[task]``, so a task needs no special
 support. They define the meaning of a model's inputs, so they are stored in the model file's header and apply to every
 later run that trains or evaluates that model.
 """

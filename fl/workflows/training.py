@@ -66,6 +66,7 @@ from fl.workflows import (
     analytics,
     class_counts,
     complete_model,
+    data_statistics,
     early_stopping,
     evidence,
     finer_bins,
@@ -281,8 +282,8 @@ class Engine(BaseEngine):
         """Return the overrides that ``[data]`` derives. A run that began without them must continue so."""
         if not (self.state.measured or self.state.initialised):
             try:
-                analytics.compute_standardisation(self.exchange, self.config, self.credentials)
-            except analytics.DeclinedError as err:
+                data_statistics.compute_standardisation(self.exchange, self.config, self.credentials)
+            except data_statistics.DeclinedError as err:
                 raise TooFewSitesError(
                     f"the columns cannot be scaled, because the statistics for [data] are unavailable: {err.message}",
                     hint="correct what the sites report; if they may not release statistics, set task.scale",

@@ -15,8 +15,9 @@ ArrayRecord with the received names, and a MetricRecord with ``num-examples``.
 """
 
 from fl.aggregation.secure import Credentials
-from fl.flower.secagg.grid import SecAggWorkflow, SecureGrid
 from fl.flower.secagg.mod import secagg_mod
+from fl.flower.secagg.secure_grid import SecureGrid
+from fl.flower.secagg.workflow import SecAggWorkflow
 from fl.runfile import SecAggSection
 
 __all__ = ["Credentials", "SecAggSection", "SecAggWorkflow", "SecureGrid", "secagg_mod"]

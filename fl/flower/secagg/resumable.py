@@ -1,6 +1,6 @@
 """The plain data with which a Flower app's secure round is described, recorded, and redone after a crash.
 
-None of it contains a key, a share or a masked vector. ``fl.flower.secagg.grid`` runs the round.
+None of it contains a key, a share or a masked vector. ``fl.flower.secagg.workflow`` runs the round.
 """
 
 from __future__ import annotations

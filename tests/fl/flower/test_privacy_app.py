@@ -92,7 +92,11 @@ def test_site_level_privacy_protects_any_train_function_even_if_it_fails(tmp_pat
 def test_nothing_is_sent_that_the_noise_is_not_calibrated_for(tmp_path, caplog, train, privacy, mod, words):
     with pytest.raises(RunError):
         start(tmp_path, train, privacy, mod=mod)
-    logged = " ".join(it.getMessage() for it in caplog.records if it.name.endswith(("secagg.grid", "secagg.replies")))
+    logged = " ".join(
+        it.getMessage()
+        for it in caplog.records
+        if it.name.endswith(("secagg.workflow", "secagg.secure_grid", "secagg.replies"))
+    )
     assert words in logged
     assert "row 17" not in logged
     assert not charged_answers(tmp_path)

@@ -85,7 +85,7 @@ def test_parity_splits_by_the_categories_that_the_run_has_used(tmp_path, hospita
     task = FILLED | {"group": "", "categories": {"ward": ["absent", "surgery"]}}
     with monkeypatch.context() as patch:
         if is_split_by_found:  # as in a journal of 0.2.0
-            patch.setattr("fl.workflows.analytics._stable_split", lambda task, agreed: {})
+            patch.setattr("fl.workflows.data_statistics._stable_split", lambda task, agreed: {})
         data = {"categories": "found", "scale": "all", "training_only": not is_split_by_found}
         state, _ = run(tmp_path, RUN | {"task": task, "data": data}, hospitals[1])
     assert ("split_categories" in state.measured.agreed) != is_split_by_found

@@ -49,7 +49,7 @@ def trained(number, task=None, path="model.safetensors", **tables):
 def train_with_found_split(federation, monkeypatch, **tables):
     """Return a model as 0.2.0 stored it, whose split follows the categories that were found."""
     with monkeypatch.context() as patch:
-        patch.setattr("fl.workflows.analytics._stable_split", lambda task, agreed: {})
+        patch.setattr("fl.workflows.data_statistics._stable_split", lambda task, agreed: {})
         return federation.train(WARDS, **tables)
 
 

@@ -11,8 +11,8 @@ from fl.aggregation.credentials import Credentials
 from fl.errors import RunError
 from fl.flower.apps.confinement.confined_wire import Call, InvalidCallError
 from fl.flower.apps.grid import AppGrid, SecureRound, SecureSum
-from fl.flower.secagg.grid import RoundRunner, run_round
 from fl.flower.secagg.resumable import RoundSettings
+from fl.flower.secagg.workflow import RoundRunner, run_round
 from fl.secagg.identity import Identity
 from fl.workflows.confined import load_secagg_directory
 
