@@ -1,7 +1,7 @@
 """Analyses: tasks that are fitted exactly from sums over the sites' rows, such as regression and survival analysis.
 
-An analysis contains only its mathematics. ``fl.workflows.analysis`` runs it at the centre, ``fl.analyses.query``
-carries its sums, and ``fl.worker`` applies the owner's policy. No module of this package imports torch.
+Start at ``base``, the interface. An analysis contains only its mathematics. ``fl.workflows.analysis`` runs it at the
+centre, ``query`` carries its sums, and ``fl.worker`` applies the owner's policy. No module here imports torch.
 """
 
 from fl.analyses.base import Analysis, Scope

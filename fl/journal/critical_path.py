@@ -38,7 +38,7 @@ class RoundPath:
 
 
 def parts_of(steps_s: Mapping[str, float]) -> dict[str, float]:
-    """Add up steps to the parts of ``_time_parts.LABELS``, in milliseconds' precision and without the empty ones."""
+    """Add up steps to the parts of ``time_parts.LABELS``, in milliseconds' precision and without the empty ones."""
     parts_s = dict.fromkeys(time_parts.LABELS, 0.0)
     for step, seconds in steps_s.items():
         parts_s[_PART_OF.get(step, step)] += seconds

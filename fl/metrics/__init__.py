@@ -1,7 +1,8 @@
-"""Aggregates sites' metrics as example-weighted means, and detects undefined and non-finite metrics.
+"""The mathematics of metrics: combines the sites' values and sums, and derives intervals and thresholds from them.
 
-A metric is a named float. Each site reports the mean over its ``num_examples`` examples, so the mean over all examples
-is the weighted mean over the sites. ``pooled`` handles metrics that are not means, such as the AUROC.
+Start with this module. A metric is a named float, and each site reports the mean over its ``num_examples`` examples, so
+the mean over all examples is the weighted mean over the sites. ``pooled`` handles metrics that are not means, such as
+the AUROC.
 """
 
 from __future__ import annotations

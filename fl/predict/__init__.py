@@ -1,7 +1,7 @@
 """Prediction with an exported model, without torch or Flower.
 
-``load`` returns a ``Predictor``. The names are imported on first use, because the centre and a site's link import only
-``fl.predict.manifest``.
+Start at ``predictor``, whose ``load`` returns a ``Predictor``. The names are imported on first use, because the centre
+and a site's link import only ``fl.predict.manifest``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Federated analytics queries. Each query is a class that both encodes a site's answer and decodes the sum.
 
-At a site (``fl.worker``) a query turns local data into integers. At the server (``fl.workflows``) it decodes the sum of
-all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
+Start at ``base``. At a site (``fl.worker``) a query turns local data into integers. At the server (``fl.workflows``) it
+decodes the sum of all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
 """
 
 from fl.queries import baseline_comparison, intervals, placements  # noqa: F401  # registers their queries

@@ -1,7 +1,7 @@
-"""Run reports, generated from a run's journal alone: an HTML page, and exports for other programs.
+"""Presents runs, from their journals alone, to the commands, the dashboard and the simulation reports.
 
-``facts`` defines the report's data model, ``gather`` fills it from a journal, ``page`` renders it as HTML, and
-``export`` writes it as JSON, CSV and PNG. Used by ``fl run report``, the dashboard and the simulation reports.
+Start at ``facts``, the data model, which ``facts.gather`` fills from a journal. ``render`` makes HTML and images of it,
+and ``export`` writes the files. ``summary`` is the shorter account that the centre stores with a run.
 """
 
 from __future__ import annotations

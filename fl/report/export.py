@@ -25,8 +25,7 @@ from fl.report.evidence import figures, tables
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
 from fl.report.kinds import RESULT_FORMATS
-from fl.report.render import drawing, plot, view
-from fl.report.render import figures as figures_module
+from fl.report.render import drawing, paper_figures, plot, view
 from fl.report.summary import RunSummary
 from fl.runfile.labels import LabelsSection
 from fl.system.files import write_atomic
@@ -96,7 +95,7 @@ def write_files(
             hint="use --format html, json, csv or png",
         )
     assert file is None or len(formats) == 1
-    if any(makers[name] for name in formats if name in figures_module.FORMATS):
+    if any(makers[name] for name in formats if name in paper_figures.FORMATS):
         drawing.require_matplotlib()
     written: list[tuple[Format, Path]] = []
     for name in formats:
@@ -212,8 +211,8 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
                 if table.name not in ("survival", "exclusions", "levels", "tests"):
                     notes = part["notes"] if table.name == "characteristics" else ()
                     add("csv", [prefix, endings[table.name], "formatted"], _formatted_csv, table, notes)
-        for figure, kind in itertools.product(figures_module.names(shown), figures_module.FORMATS):
-            add(kind, [prefix, figure], figures_module.draw, shown, figure, kind)
+        for figure, kind in itertools.product(paper_figures.names(shown), paper_figures.FORMATS):
+            add(kind, [prefix, figure], paper_figures.draw, shown, figure, kind)
     if methods := AnalysisResult(found).methods:
         add("txt", ["methods"], str, methods + "\n")
     return files
@@ -248,8 +247,8 @@ def _evidence_makers(evidence: Evidence, methods: str) -> Iterator[tuple[Format,
         groups = [(group.predicted, group.observed, group.count) for group in evidence.calibration_curve]
         yield "csv", "calibration", functools.partial(table_csv, ("predicted", "observed", "rows"), groups)
     for name, (title, draw) in figures.drawings(evidence).items():
-        for kind in figures_module.FORMATS:
-            yield kind, name, functools.partial(figures_module.saved, draw, title, kind)
+        for kind in paper_figures.FORMATS:
+            yield kind, name, functools.partial(paper_figures.saved, draw, title, kind)
     yield "txt", "methods", lambda: f"{methods}\n"
 
 

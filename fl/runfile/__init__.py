@@ -1,6 +1,7 @@
 """The run file: the complete configuration of a run, with one dataclass per TOML table.
 
-``RunConfig`` is the whole file. It is stored in the journal as ``config.json``, with the defaults filled in.
+Start at ``RunConfig``, the whole file, and ``sections``. A rule between several tables belongs in ``rules``. The
+journal stores the configuration as ``config.json``, with the ``defaults`` filled in.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Aggregation strategies, which turn a round's updates into the next model. They use neither I/O nor Flower."""
+"""Aggregation strategies, which turn a round's updates into the next model. They use neither I/O nor Flower.
+
+Start at ``base``, the interface. ``registry`` has the names of the built-in strategies.
+"""
 
 from fl.strategies.averaging import FedAvg, WeightedSum
 from fl.strategies.base import RoundResult, Strategy, Update

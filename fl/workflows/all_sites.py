@@ -1,6 +1,6 @@
 """The cohort policy of the steps that no later round makes up for: final figures, baselines and personalisation.
 
-Such a step waits as a round does (``_retry``), but for every *awaited* site instead of a quorum:
+Such a step waits as a round does (``retry``), but for every *awaited* site instead of a quorum:
 
 ====================== =========================== ====================================
 run                    awaited sites               after the limit, or the last attempt

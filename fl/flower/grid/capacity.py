@@ -1,4 +1,4 @@
-"""Checks, before ``grid`` sends a round's requests, that the centre has the capacity to receive the updates."""
+"""Checks, before a round's requests are sent, that the centre has the capacity to receive the updates."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from fl.report import diagnostics, formatting
 from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, linear_ticks
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.evidence import tables
-from fl.report.render import charts, figures
+from fl.report.render import charts, paper_figures
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -134,13 +134,13 @@ def drawings(evidence: Evidence) -> Mapping[str, tuple[str, Callable[[Figure, bo
 
 
 def _draw_forest(plot: RowPlot, figure: Figure, has_title: bool) -> None:
-    figures.row_plot(figure, plot, top=0.35 if has_title else 0.05)
+    paper_figures.row_plot(figure, plot, top=0.35 if has_title else 0.05)
 
 
 def _draw_roc(evidence: Evidence, figure: Figure, _has_title: bool) -> None:
     axes = _square(figure, "1 - specificity", "Sensitivity")
     false_rates, true_rates = zip(*evidence.roc_curve, strict=True)
-    axes.plot(false_rates, true_rates, color=figures.COLOURS[0], label=_roc_label(evidence), clip_on=False)
+    axes.plot(false_rates, true_rates, color=paper_figures.COLOURS[0], label=_roc_label(evidence), clip_on=False)
     axes.legend(frameon=False, loc="lower right")
 
 
@@ -148,13 +148,13 @@ def _draw_calibration(evidence: Evidence, figure: Figure, _has_title: bool) -> N
     axes = _square(figure, "Predicted risk", "Observed frequency")
     predicted = [group.predicted for group in evidence.calibration_curve]
     observed = [group.observed for group in evidence.calibration_curve]
-    axes.plot(predicted, observed, "o-", color=figures.COLOURS[0], markersize=4, clip_on=False)
+    axes.plot(predicted, observed, "o-", color=paper_figures.COLOURS[0], markersize=4, clip_on=False)
 
 
 def _square(figure: Figure, x_label: str, y_label: str) -> Axes:
     """Add axes from 0 to 1 with the diagonal, one column wide."""
     figure.set_layout_engine("constrained")
-    figure.set_size_inches(figures.WIDTH / 2, figures.WIDTH / 2)
+    figure.set_size_inches(paper_figures.WIDTH / 2, paper_figures.WIDTH / 2)
     axes = figure.add_subplot(xlim=(0, 1), ylim=(0, 1), xlabel=x_label, ylabel=y_label, aspect="equal")
     axes.plot([0, 1], [0, 1], color="grey", linestyle="--", linewidth=0.7)
     return axes

@@ -1,1 +1,1 @@
-"""Renders reports as HTML and PNG. The templates are in ``fl.report``."""
+"""Renders reports as HTML and images. Start at ``page``; the templates are in ``fl.report``."""

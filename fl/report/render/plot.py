@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fl.report import formatting
 from fl.report.facts import Facts
-from fl.report.render import drawing, figures, view
+from fl.report.render import drawing, paper_figures, view
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -58,7 +58,7 @@ def draw(facts: Facts) -> bytes:
 
 def draw_numbers(facts: Facts, numbers: Mapping[str, float]) -> bytes:
     """Return a PNG file that lists the first numbers of a result that has no curves."""
-    lines = [f"{figures.shorten(name, 40):42}{value:.8g}" for name, value in numbers.items()] or ["no result"]
+    lines = [f"{paper_figures.shorten(name, 40):42}{value:.8g}" for name, value in numbers.items()] or ["no result"]
     if len(lines) > MAX_NUMBERS:
         lines[MAX_NUMBERS:] = [f"and {len(lines) - MAX_NUMBERS} more"]
     title = f"{facts.run.name}: {facts.kind.name}, {facts.condition.label}"

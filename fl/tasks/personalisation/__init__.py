@@ -1,5 +1,5 @@
 """Personalised federated learning at a site: each site ends a run with a model of its own, which it never sends.
 
-``config`` is the run file's ``[personalisation]``, ``base`` the interface of a method, and ``site`` what a site does
-with it. Each method has one file: ``fedbn``, ``fedper``, ``ditto`` and ``finetune``.
+``base`` is the interface of a method, and ``site`` what a site does with it. Each method has one file: ``fedbn``,
+``fedper``, ``ditto`` and ``finetune``. The run file's table is in ``fl.tasks.interface.personalisation``.
 """

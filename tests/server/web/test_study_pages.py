@@ -12,7 +12,7 @@ from fl import cli
 from fl.errors import ConfigError
 from fl.report.analysis import AnalysisResult, analysis_charts, analysis_tables, labels
 from fl.report.export import _analysis_files
-from fl.report.render import figures, page
+from fl.report.render import page, paper_figures
 from fl.runfile import RunConfig
 from server import web
 from server.client import Client
@@ -178,7 +178,7 @@ def test_hostile_labels_stay_text(centre):
     found = centre.result.data | {"labels": {"columns": columns, "levels": {"sex": {"f": HOSTILE[4]}}}}
     html = page.render_template("paper_page.html", name="trial", found=found)
     assert ("<img" in html, "<script>alert" in html, "\x1b" in str(AnalysisResult(found))) == (False, False, False)
-    assert HOSTILE[0] in texts(figures.draw(labels.labelled(labels.parts(found)["model"]), "subgroups", "svg"))
+    assert HOSTILE[0] in texts(paper_figures.draw(labels.labelled(labels.parts(found)["model"]), "subgroups", "svg"))
     rows = [row for _, make in _analysis_files(found)["csv"] for row in csv.reader(make(None).splitlines())]
     assert not [cell for row in rows for cell in row if cell.strip().startswith(("=", "@"))]
 

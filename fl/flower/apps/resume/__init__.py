@@ -1,1 +1,4 @@
-"""Resumes a Flower app from its recorded Grid calls and snapshots."""
+"""Resumes a Flower app from its recorded Grid calls and snapshots.
+
+Start at ``replay``.
+"""

@@ -1,6 +1,6 @@
 """Loader workers: forks of the training process that load batches in advance.
 
-``pool`` distributes an epoch's batches among ``process`` objects, as many as ``limits`` allows. Each runs a ``reader``,
+``pool`` distributes an epoch's batches among ``process`` objects, within the site's limits. Each runs a ``reader``,
 which ``hazards`` guards, and replies through ``transport``. ``torch_workers`` watches those of a task's own methods.
 
 torch's own workers do not fit. Their random numbers depend on their number, which a site's limits change. They cannot

@@ -1,4 +1,4 @@
-"""Draw figures for a journal: 180 mm wide, legible in greyscale, and with editable text."""
+"""Draw figures for a paper: 180 mm wide, legible in greyscale, and with editable text."""
 
 from __future__ import annotations
 
