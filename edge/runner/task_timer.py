@@ -84,7 +84,7 @@ def _process_after(outcome: TaskOutcome, reuse: Reuse) -> tuple[Process, str]:
     if outcome.needs_idle_s:
         return Process.NEEDS_IDLE_S, "the site's idle_s is unset or 0"
     if not outcome.not_kept:
-        return Process.KEPT, ""
+        return Process.LOADED, ""
     if reuse.is_requested:
         return Process.ENDED, outcome.not_kept
     return Process.NEEDS_KEEP_LOADED, outcome.not_kept

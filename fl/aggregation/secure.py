@@ -5,7 +5,7 @@ are five stages, each with one request and one reply per site: keys, shares, mas
 agreement on the survivors, and unmasking.
 
 If the server crashes before all masked updates have arrived, it starts a new attempt with fresh keys; nothing was
-revealed, and sites mask the updates that they have kept. After that point every accepted message is written to disk
+revealed, and sites mask the updates that they have stored. After that point every accepted message is written to disk
 before the next is read, so that a restarted server resumes the same attempt, because sites reveal shares only once per
 round.
 

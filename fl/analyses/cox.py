@@ -398,11 +398,11 @@ class Cox(inference.Regression, TimeToEvent):
 
 def _wald(solution: newton.Solution, covariance_TT: F64) -> float:
     """Return the statistic of the test that all coefficients are 0; NaN if their covariance is singular."""
-    kept = np.flatnonzero(~solution.is_aliased_P)
-    values, vectors = np.linalg.eigh(covariance_TT[np.ix_(kept, kept)])
+    estimable = np.flatnonzero(~solution.is_aliased_P)
+    values, vectors = np.linalg.eigh(covariance_TT[np.ix_(estimable, estimable)])
     if values[0] <= 1e-14 * values[-1]:
         return math.nan
-    return float((solution.coefficients_P[kept] @ vectors) ** 2 @ (1 / values))
+    return float((solution.coefficients_P[estimable] @ vectors) ** 2 @ (1 / values))
 
 
 def _sandwich(solution: newton.Solution, diagnostics: Total) -> F64:

@@ -177,7 +177,7 @@ class TableSource(Tabular):
         people_N = table.keys(person) if (person := site.people_column(self.group)) else None
         selected, unmet = row_filter.narrow(part_rows, (truths_N == 1 for truths_N in screening.criteria), people_N)
         causes = (passes_N for truths_N in screening.criteria for passes_N in (truths_N != 0, truths_N == 1))
-        kept, missing = row_filter.narrow(selected, (~gaps_N for gaps_N in screening.gaps.values()), people_N)
+        included, missing = row_filter.narrow(selected, (~gaps_N for gaps_N in screening.gaps.values()), people_N)
         empty = []
         for name in (*self._filter_columns(), *(_nullable or ())):
             known = site_rows[~np.isnan(self._read_operand(table, name)[site_rows])]
@@ -185,18 +185,18 @@ class TableSource(Tabular):
                 empty.append(name)
         unnamed = self._unnamed_patients(table, site)
         return Rows(
-            values={name: values_N[kept] for name, values_N in screening.values.items()},
-            groups=table.keys(self.group)[kept] if self.group else None,
-            people=len(np.unique(table.keys(person)[kept])) if person else None,
-            dropped=len(selected) - len(kept),
+            values={name: values_N[included] for name, values_N in screening.values.items()},
+            groups=table.keys(self.group)[included] if self.group else None,
+            people=len(np.unique(table.keys(person)[included])) if person else None,
+            dropped=len(selected) - len(included),
             _excluded=unmet + missing,
             _by_cause=row_filter.narrow(part_rows, causes, people_N)[1],
             _empty=tuple(empty),
             _miscoded=find_miscoded(self, table, site_rows, site),
             _site=site.id,
             _min_cell=site.access.min_cell,
-            _unnamed=unnamed if unnamed and unnamed.repeat_in(kept) else None,
-            _persons=table.keys(person)[kept] if person and site.access.id_column else None,
+            _unnamed=unnamed if unnamed and unnamed.repeat_in(included) else None,
+            _persons=table.keys(person)[included] if person and site.access.id_column else None,
         )
 
 

@@ -63,8 +63,8 @@ class Subgroup:
 
     def restrict(self, table: Mapping[str, Any]) -> dict[str, Any]:
         """Return the parent's table for these rows."""
-        kept = {key: value for key, value in table.items() if key not in _ONLY_OVERALL}
-        return kept | {"filter": [*as_values(table.get("filter", ())), self.criterion]}
+        inherited = {key: value for key, value in table.items() if key not in _ONLY_OVERALL}
+        return inherited | {"filter": [*as_values(table.get("filter", ())), self.criterion]}
 
 
 def expand(

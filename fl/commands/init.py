@@ -192,12 +192,12 @@ def _copy_example(name: str, to: Path | None) -> Path:
 @contextlib.contextmanager
 def _staged(to: Path) -> Iterator[Path]:
     """Yield a path at which to create a directory, whose content moves to ``to`` only if the block succeeds."""
-    is_kept = to.is_dir()  # an empty directory is not replaced, because it may be a shell's working directory
-    part = to / ".part" if is_kept else to.with_name(f".{to.name}.part")
+    is_existing = to.is_dir()  # an empty directory is not replaced, because it may be a shell's working directory
+    part = to / ".part" if is_existing else to.with_name(f".{to.name}.part")
     try:
         shutil.rmtree(part, ignore_errors=True)
         yield part
-        for path in list(part.iterdir()) if is_kept else [part]:
+        for path in list(part.iterdir()) if is_existing else [part]:
             path.rename(to / path.relative_to(part))
     except OSError as err:
         raise storage_error(to, err) from err

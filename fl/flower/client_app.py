@@ -109,7 +109,7 @@ def _answer(message: Message, context: Context) -> Reply:
     )
     try:
         with timed("loading"):
-            task, kept = _load_task(job, site, context)
+            task, loaded = _load_task(job, site, context)
         training = load(TrainingConfig, job.training, table="training")
     except (Exception, SystemExit) as err:  # a module that parses the command line at import exits
         may_locate = privacy_terms(job.request) is None and allows_locations(context)
@@ -126,7 +126,7 @@ def _answer(message: Message, context: Context) -> Reply:
     ranks = NodeConfig.read(context.node_config).ranks
     with (
         rank_processes.allowed(1 if ranks is None else ranks),
-        loaded_parts.using(kept),
+        loaded_parts.using(loaded),
         sent_base.admitting(files.attached_base()),
     ):
         return worker.answer(job.request, arrays, payload, state)
@@ -171,7 +171,7 @@ def _load_task(job: records.RunFileJob, site: Site, context: Context) -> tuple[T
         task = create() if is_checked else UnloadedTask()
         return task, None
     key = context.run_id, repr(job.task), job.training.get("device"), site, site.num_rounds
-    kept = for_request(key, create)
-    if isinstance(kept.task, Analysis):  # an analysis caches its rows in ``fl.analyses.query``
-        return kept.task, None
-    return kept.task, kept
+    loaded = for_request(key, create)
+    if isinstance(loaded.task, Analysis):  # an analysis caches its rows in ``fl.analyses.query``
+        return loaded.task, None
+    return loaded.task, loaded

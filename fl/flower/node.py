@@ -22,7 +22,7 @@ from fl.tasks.base import Site
 from fl.worker.secagg import SecureSite
 
 RECORD, RELEASE = "secagg", "fedfleet.release"
-KEPT = "fedfleet.kept"
+STORED_TRAINING = "fedfleet.kept"
 """The record of ``context.state`` with a training's outcome between attempts: ``fl.flower.secagg.stored_training``."""
 STAGE_RECORD, STEP = "fedfleet.secagg", "step"
 """A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.

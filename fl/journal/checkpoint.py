@@ -331,8 +331,8 @@ def prune(
         keep_updates: See ``JournalConfig``.
         keep_models: See ``JournalConfig``.
         whole: Check all rounds, not only those that the latest commit has expired.
-        keep: A round whose model is kept regardless of its age.
-        keep_initial: Whether the initial model is kept too.
+        keep: A round whose model is retained regardless of its age.
+        keep_initial: Whether the initial model is retained too.
     """
     newest = journal.state.committed_rounds
     following = journal.state.rounds.get(newest + 1)
@@ -345,7 +345,7 @@ def prune(
         except FileNotFoundError:
             continue
         is_old = number <= newest - keep_models and number != keep and not (keep_initial and number == 0)
-        kept = False
+        is_retained = False
         if updates := [path / name for name in names if spool.is_update(name) and not keep_updates]:
             journal.recycle(updates)
         for name in names:
@@ -358,8 +358,8 @@ def prune(
             ):
                 (path / name).unlink(missing_ok=True)
             else:
-                kept = True
-        if is_old and not kept:
+                is_retained = True
+        if is_old and not is_retained:
             _recycle(path, journal)
 
 

@@ -65,7 +65,7 @@ def spool(
         path: The destination.
         arrays: The arrays that a site sent.
         layout: The required layout; ``None`` accepts any.
-        algorithm: Digest algorithm. An update is kept for one round, so a checksum that detects corruption is enough.
+        algorithm: Digest algorithm. An update is stored for one round, so a checksum that detects corruption is enough.
         durable: Whether to sync the file to disk.
         metadata: String metadata for the file's header.
 

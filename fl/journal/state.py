@@ -59,7 +59,7 @@ class RoundState:
     Attributes:
         number: The round number, from 1.
         opened: The attempts, in order; the last one is current.
-        landed: The received updates, by site; they are kept across attempts.
+        landed: The received updates, by site; they are retained across attempts.
         sum: The sum that replaces them under secure aggregation.
         stages: The secure aggregation stages that the current attempt has closed.
         failed: The failures in the current attempt, by site.

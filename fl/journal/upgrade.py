@@ -195,7 +195,7 @@ def fit_control(stored: dict[str, Any]) -> dict[str, Any]:
 
 
 def site_state_directory(current: Path) -> Path:
-    """Return where a simulation's journal has its sites' state. Release 0.1.0 kept the same files in ``rounding``."""
+    """Return where a simulation's journal has its sites' state. Release 0.1.0 stored the same files in ``rounding``."""
     earlier = current.with_name("rounding")
     return earlier if earlier.is_dir() else current
 

@@ -43,14 +43,14 @@ def encode_total(charges: int, rho: float) -> str:
     return encode(charges, _DOUBLE.pack(rho).hex())
 
 
-def totals(kept: Mapping[str, str]) -> dict[str, float]:
+def totals(stored: Mapping[str, str]) -> dict[str, float]:
     """Return the valid totals of a site's latest report, as ρ by the name of their mark.
 
     Example:
         >>> totals({"spent_a": encode_total(7, 0.5), "spent_b": encode_total(3, 0.25)})
         {'spent_a': 0.5}
     """
-    decoded = {name: decode(mark) for name, mark in kept.items() if name.startswith(SPENT)}
+    decoded = {name: decode(mark) for name, mark in stored.items() if name.startswith(SPENT)}
     latest = max((count for count, _ in decoded.values()), default=0)
     found = {}
     for name, (count, value) in decoded.items():
@@ -68,14 +68,14 @@ def parse(text: str) -> dict[str, str]:
     return highest({}, found) if isinstance(found, dict) else {}
 
 
-def highest(kept: Mapping[str, str], reported: Mapping[str, object]) -> dict[str, str]:
-    """Merge reported marks into the kept ones. An invalid mark, or one whose counter is not higher, is ignored.
+def highest(stored: Mapping[str, str], reported: Mapping[str, object]) -> dict[str, str]:
+    """Merge reported marks into the stored ones. An invalid mark, or one whose counter is not higher, is ignored.
 
     Example:
         >>> highest({"charges": "7", "replies": "9:aa"}, {"charges": "3", "replies": "10:bb"})
         {'charges': '7', 'replies': '10:bb'}
     """
-    merged = dict(kept)
+    merged = dict(stored)
     for name, mark in reported.items():
         if not (isinstance(mark, str) and _MARK.fullmatch(mark) and _NAME.fullmatch(name)):
             continue

@@ -103,7 +103,7 @@ def requested_name(metric: str) -> str:
 def reported_name(metric: str, names: Collection[str]) -> str:
     """Return the one of ``names`` by which rounds or runs are compared for a requested metric; by default itself.
 
-    Only a run's kept models have a corrected AUROC, so the approximate one comes first.
+    Only a run's retained models have a corrected AUROC, so the approximate one comes first.
     """
     if metric == "auroc" and APPROXIMATE_AUROC in names:
         return APPROXIMATE_AUROC

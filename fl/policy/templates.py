@@ -131,16 +131,16 @@ def check_complete(text: str, path: Path) -> None:
         ConfigError: If the file is incomplete.
     """
     text = text.removeprefix("\ufeff")
-    kept = text.strip()
-    if kept.startswith(START_LINE) and END_LINE not in map(str.strip, kept.splitlines()):
+    stripped = text.strip()
+    if stripped.startswith(START_LINE) and END_LINE not in map(str.strip, stripped.splitlines()):
         raise ConfigError(
             f"{path} is truncated, so the site's restrictions are unknown",
             hint=f'restore the file; if it is complete, add the last line "{END_LINE}"',
             code="policy_truncated",
         )
-    if is_blank(text) or START_LINE.startswith(kept) or upgrade.is_truncated(kept):
+    if is_blank(text) or START_LINE.startswith(stripped) or upgrade.is_truncated(stripped):
         raise ConfigError(
-            f"{path} is {'truncated' if kept else 'empty'}, so the site's restrictions are unknown",
+            f"{path} is {'truncated' if stripped else 'empty'}, so the site's restrictions are unknown",
             hint="restore the file; fl site policy template prints a new one",
-            code="policy_truncated" if kept else "policy_empty",
+            code="policy_truncated" if stripped else "policy_empty",
         )

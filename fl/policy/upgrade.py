@@ -117,8 +117,10 @@ def allowed_by_silence(tables: Tables, *, restricts_columns: bool = False) -> di
         lines["version"] = FORMAT
         implied = [("apps", "builtin"), ("data", "expressions")]
         today = translated(tables)
-        kept = [(table, key, _value(today, table, key)) for table, key in implied if _value(tables, table, key) is None]
-        keys = [entry for entry in kept if entry[2] is not None] + keys
+        carried_over = [
+            (table, key, _value(today, table, key)) for table, key in implied if _value(tables, table, key) is None
+        ]
+        keys = [entry for entry in carried_over if entry[2] is not None] + keys
     for table, key, value in keys:
         lines.setdefault(table, {})[key] = value
     return lines

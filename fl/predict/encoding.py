@@ -169,7 +169,7 @@ class Encoder:
                 cells = [
                     _table_cell(spec, cell, row) for row, cell in enumerate(self._cells(spec, columns[name]), first_row)
                 ]
-                batch = Batch(columns={name: cells}, kept={}, rows=first_row + np.arange(len(cells)))
+                batch = Batch(columns={name: cells}, copied={}, rows=first_row + np.arange(len(cells)))
                 convert = functools.partial(read_feature, column=name, kind=spec.kind, origin=spec.origin)
                 read[name] = _parse_each(spec, float, reader.read(batch, name, convert).tolist(), first_row)
             reader.finish()

@@ -81,7 +81,7 @@ class Predictor:
             options: The columns to keep, and how to read the values.
 
         Returns:
-            The kept columns, followed by ``label`` and one ``probability_<class>`` per class, or by ``value``: a data
+            The copied columns, followed by ``label`` and one ``probability_<class>`` per class, or by ``value``: a data
             frame with the same index for a data frame, otherwise a dictionary of NumPy arrays. Other outputs have
             their own names and, in a dictionary, their shapes.
 

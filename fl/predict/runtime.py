@@ -63,7 +63,7 @@ class Session:
             reason = one_line(str(err).rpartition(" : ")[2], 200)
             error = InputError(f"onnxruntime cannot load the model: {reason!r}", hint=EXPORT_HINT)
             raise with_detail(error, OnnxRuntimeFailure()) from None
-        self._session._model_bytes = None  # a second copy of the weights, kept only to change providers
+        self._session._model_bytes = None  # a second copy of the weights, needed only to change providers
         self.inputs: list[str] = [node.name for node in self._session.get_inputs()]
         self.outputs: list[str] = [node.name for node in self._session.get_outputs()]
 

@@ -53,21 +53,21 @@ class Scorer:
         self._step = 32 if is_slow else 2048
 
     def score_path(self, path: Path, progress: Progress | None = None) -> Iterator[Any]:
-        """Yield Arrow tables with the kept columns, or else the row numbers, and the results.
+        """Yield Arrow tables with the copied columns, or else the row numbers, and the results.
 
         The results are valid only once the iterator has ended without an error.
         """
         import pyarrow as pa
 
-        for kept, results in self._batches(path, progress):
+        for copied, results in self._batches(path, progress):
             columns = {name: _nested(values) for name, values in self._spread(results).items()}
-            yield pa.table(_renamed(kept, columns) | columns)
+            yield pa.table(_renamed(copied, columns) | columns)
 
     def collect_path(self, path: Path, progress: Progress | None = None) -> Arrays:
         import pyarrow as pa
 
-        kept, parts = zip(*self._batches(path, progress), strict=True)
-        table, results = pa.concat_tables(map(pa.table, kept)), self._joined([*part.values()] for part in parts)
+        copied, parts = zip(*self._batches(path, progress), strict=True)
+        table, results = pa.concat_tables(map(pa.table, copied)), self._joined([*part.values()] for part in parts)
         return _renamed({name: table[name].to_numpy() for name in table.column_names}, results) | results
 
     def check_fits_csv(self) -> None:
@@ -86,8 +86,8 @@ class Scorer:
                     progress(count + end, done + (rows.done - done) * end / size)
             count, done = count + size, rows.done
             if parts:
-                kept = {name: _copied(values) for name, values in rows.kept.items()} or {"row": rows.numbers}
-                yield kept, self._joined(parts)
+                copied = {name: _copied(values) for name, values in rows.copied.items()} or {"row": rows.numbers}
+                yield copied, self._joined(parts)
         if not count:
             raise InputError(f"{path} has no rows")
 
@@ -106,12 +106,12 @@ class Scorer:
             results = {
                 name: it if it.ndim == 1 else np.fromiter(it, object) for name, it in self._spread(results).items()
             }
-        kept = _renamed({name: columns[place] for name, place in places.items()}, results)
+        copied = _renamed({name: columns[place] for name, place in places.items()}, results)
         if is_frame:
-            return pandas.DataFrame({name: values.array for name, values in kept.items()} | results, index=data.index)
+            return pandas.DataFrame({name: values.array for name, values in copied.items()} | results, index=data.index)
         return {
             name: values if isinstance(values, np.ndarray) else np.fromiter(values, object)
-            for name, values in (kept | results).items()
+            for name, values in (copied | results).items()
         }
 
     def _score(self, rows: Rows, where: object) -> Iterator[tuple[int, list[Any]]]:
@@ -166,19 +166,19 @@ def _nested(values: Any) -> Any:
     return array
 
 
-def _renamed(kept: Mapping[str, Any], results: Mapping[str, Any]) -> dict[str, Any]:
-    """Add a prefix to the kept columns that have the name of a result, such as a known ``label``."""
+def _renamed(copied: Mapping[str, Any], results: Mapping[str, Any]) -> dict[str, Any]:
+    """Add a prefix to the copied columns that have the name of a result, such as a known ``label``."""
     renamed: dict[str, Any] = {}
-    for given, values in kept.items():
+    for given, values in copied.items():
         name = given
-        while name in results or (name != given and (name in kept or name in renamed)):
+        while name in results or (name != given and (name in copied or name in renamed)):
             name = f"input_{name}"
         renamed[name] = values
     return renamed
 
 
 def _copied(values: Any) -> Any:
-    """Return a kept column as an Arrow array. Cells become strings, so that every batch has the same type."""
+    """Return a copied column as an Arrow array. Cells become strings, so that every batch has the same type."""
     import pyarrow as pa
 
     if not isinstance(values, list):

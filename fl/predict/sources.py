@@ -49,7 +49,7 @@ class Rows:
     inputs: Mapping[str, Any]
     """An array for each input of the manifest; a text is not yet tokenised."""
 
-    kept: Mapping[str, Any]
+    copied: Mapping[str, Any]
     """The columns to copy to the result: Arrow arrays or lists."""
 
     numbers: I64
@@ -106,7 +106,7 @@ class Sources:
             InputError: If they do not fit the model.
         """
         selection = Selection.of(_IN_MEMORY, names, self._wanted, self._options.keep)
-        for name, place in (*selection.columns.items(), *selection.kept.items()):
+        for name, place in (*selection.columns.items(), *selection.copied.items()):
             values = columns[place]
             if isinstance(values, str | bytes | Mapping) or not hasattr(values, "__len__"):
                 raise InputError(f"column {name} must be a list with one value per row")
@@ -119,8 +119,8 @@ class Sources:
             if spec.kind in ("image", "tensor")
         }
         cells = {name: _cells(values) for name, values in given.items()}
-        batch = Batch(columns=cells, kept={}, rows=np.arange(1, count + 1))
-        return selection.kept, self._convert(_IN_MEMORY, iter([batch]), arrays) if count else iter(())
+        batch = Batch(columns=cells, copied={}, rows=np.arange(1, count + 1))
+        return selection.copied, self._convert(_IN_MEMORY, iter([batch]), arrays) if count else iter(())
 
     def _request(self) -> ReaderArguments:
         settings = self._schema.settings
@@ -153,7 +153,7 @@ class Sources:
                 inputs[spec.name] = reader.read(batch, spec.name, functools.partial(_read_input, spec), dtype)
                 if spec.kind == "category":
                     unknown[spec.name] += int((inputs[spec.name] == len(spec.values)).sum())
-            yield Rows(inputs=inputs, kept=batch.kept, numbers=batch.rows, done=batch.done)
+            yield Rows(inputs=inputs, copied=batch.copied, numbers=batch.rows, done=batch.done)
         reader.finish()
         for name, count in (+unknown).items():
             what = f"column {name} has values that are not among the model's categories"
@@ -182,7 +182,7 @@ class Sources:
 
     def _images(self, path: Path) -> Iterator[Rows]:
         (spec,), settings = self._schema.inputs, self._schema.settings
-        self._check_nothing_kept(path)
+        self._check_nothing_copied(path)
         skipped: collections.Counter[str] = collections.Counter()
         if path.is_dir():
             places = (file.relative_to(path).parts for _, file in folders.walk(path, (), skipped))
@@ -202,11 +202,11 @@ class Sources:
         start = 0
         while part := list(itertools.islice(examples, _SLOW_BATCH_ROWS)):
             images = [decode_image(spec, settings, folder / names[at], frame, _refuse_frames) for at, frame in part]
-            kept: dict[str, list[Any]] = {"file": [_printable(names[at]) for at, _ in part]}
+            copied: dict[str, list[Any]] = {"file": [_printable(names[at]) for at, _ in part]}
             if self._frame_choice == "all":
-                kept["frame"] = [frame for _, frame in part]
+                copied["frame"] = [frame for _, frame in part]
             numbers, done = np.arange(start + 1, start + 1 + len(part)), (part[-1][0] + 1) / len(names)
-            yield Rows(inputs={spec.name: np.stack(images)}, kept=kept, numbers=numbers, done=done)
+            yield Rows(inputs={spec.name: np.stack(images)}, copied=copied, numbers=numbers, done=done)
             start += len(part)
 
     def _json(self, path: Path) -> Iterator[Rows]:
@@ -223,11 +223,11 @@ class Sources:
         values = list(columns.values())
         places, batches = self.read_columns(list(columns), values)
         for rows in batches:
-            yield dataclasses.replace(rows, kept={name: values[place] for name, place in places.items()}, done=1.0)
+            yield dataclasses.replace(rows, copied={name: values[place] for name, place in places.items()}, done=1.0)
 
     def _arrays(self, path: Path) -> Iterator[Rows]:
         names = self._schema.names
-        self._check_nothing_kept(path)
+        self._check_nothing_copied(path)
         try:
             found = np.load(path, mmap_mode="r", allow_pickle=False)
             if isinstance(found, np.ndarray):
@@ -247,7 +247,7 @@ class Sources:
         for start in range(0, count, step):
             end = min(count, start + step)
             inputs = {s.name: encode_tensor(s, arrays[s.name][start:end], start + 1) for s in self._schema.inputs}
-            yield Rows(inputs=inputs, kept={}, numbers=np.arange(start + 1, end + 1), done=end / count)
+            yield Rows(inputs=inputs, copied={}, numbers=np.arange(start + 1, end + 1), done=end / count)
 
     def _text_files(self, path: Path) -> list[str]:
         """List the ``.txt`` files below a folder."""
@@ -262,13 +262,13 @@ class Sources:
         return names
 
     def _documents(self, folder: Path, names: Sequence[str]) -> Iterator[Rows]:
-        self._check_nothing_kept(folder)
+        self._check_nothing_copied(folder)
         for start in range(0, len(names), _SLOW_BATCH_ROWS):
             part = names[start : start + _SLOW_BATCH_ROWS]
             texts = np.array([_read_document(folder / name, self._encoding) for name in part], object)
             yield Rows(
                 inputs={self._schema.names[0]: texts},
-                kept={"file": [_printable(name) for name in part]},
+                copied={"file": [_printable(name) for name in part]},
                 numbers=np.arange(start + 1, start + 1 + len(part)),
                 done=(start + len(part)) / len(names),
             )
@@ -281,15 +281,15 @@ class Sources:
         return form.title_rows > 0 or not header.is_header(form.names, self._wanted)
 
     def _lines(self, path: Path) -> Iterator[Rows]:
-        self._check_nothing_kept(path)
+        self._check_nothing_copied(path)
         with path.open("rb") as file, scan(path, self._encoding).open(file, newline=None) as lines:
             numbered = ((number, line.rstrip("\n")) for number, line in enumerate(lines, start=1) if line.strip())
             while part := list(itertools.islice(numbered, _SLOW_BATCH_ROWS)):
                 texts = np.array([normalise_text(line) for _, line in part], object)
                 numbers, done = np.array([number for number, _ in part]), file.tell() / path.stat().st_size
-                yield Rows(inputs={self._schema.names[0]: texts}, kept={}, numbers=numbers, done=done)
+                yield Rows(inputs={self._schema.names[0]: texts}, copied={}, numbers=numbers, done=done)
 
-    def _check_nothing_kept(self, path: Path) -> None:
+    def _check_nothing_copied(self, path: Path) -> None:
         if self._options.keep:
             raise InputError(f"{path} is not a table, so it has no column {self._options.keep[0]} to keep")
 

@@ -46,7 +46,7 @@ _ROUNDING_S = 0.01
 class Process(enum.StrEnum):
     """Whether a task's process stays for the run's next request, or else which setting would keep it."""
 
-    KEPT = "kept"
+    LOADED = "kept"
     NEEDS_KEEP_LOADED = "needs_keep_loaded"
     NEEDS_IDLE_S = "needs_idle_s"
     ENDED = "ended"

@@ -82,9 +82,9 @@ class SquaredInfluences(Query):
     score_edges: dict[str, tuple[float, ...]] | None = None
     """The bins of their histograms, unless they are the default ones."""
     is_kept: bool = False
-    """Whether the site keeps the influences for the next query."""
+    """Whether the site stores the influences for the next query. The name is sent to the sites."""
     other: str | None = None
-    """The model whose kept influences are subtracted."""
+    """The model whose stored influences are subtracted."""
     version: int = 2
 
     kind: ClassVar[str] = INTERVALS

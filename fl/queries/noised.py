@@ -38,7 +38,7 @@ SIGNIFICANT_SIGMAS, NEIGHBOUR_SIGMAS = 4.5, 1.0
 MAX_KNOT_SPACING = 1.25
 """Widest spacing of knots, in standard deviations, at which the standard deviation is still known to about 10 %."""
 
-MIN_KEPT_FRACTION = 0.8
+MIN_INCLUDED_FRACTION = 0.8
 """Smallest fraction of a column's values that must be in significant counts for its statistics to be reported."""
 
 
@@ -266,7 +266,7 @@ def _distribution(column: Column, knots_K: F64, noisy_K: F64, noise: float, coun
     """
     counts_K = _above_noise(noisy_K, noise)
     total = float(counts_K.sum())
-    if not total or total < MIN_KEPT_FRACTION * count - SIGNIFICANT_SIGMAS * noise:
+    if not total or total < MIN_INCLUDED_FRACTION * count - SIGNIFICANT_SIGMAS * noise:
         return {"omitted": "noise"} if count > 0 else {}
     mean = float(np.average(knots_K, weights=counts_K / total))
     borders = np.concatenate([knots_K[:1], (knots_K[1:] + knots_K[:-1]) / 2, knots_K[-1:]])

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fl.tasks.trainer.loop import EvaluationResult
 
 INFLUENCES = "fedfleet.influences"
-"""The name of the kept influences among the results of the site's state."""
+"""The name of the stored influences among the results of the site's state."""
 
 TOLERANCE = 1e-3
 """How far, relative to its values, a metric may differ from the one that its examples add up to."""

@@ -316,8 +316,8 @@ def _class_counts(sums: Mapping[str, float], min_cell: int, people: Sequence[int
     if sizes[largest] < min_cell:
         unit = "people" if people else "examples"
         raise PolicyError(f"no class has as many {unit} as the site's policy requires (data.min_cell = {min_cell})")
-    kept = {name: count if sizes[name] >= min_cell else 0.0 for name, count in counts.items()}
-    return kept | {largest: counts[largest] + sum(counts.values()) - sum(kept.values())}
+    reported = {name: count if sizes[name] >= min_cell else 0.0 for name, count in counts.items()}
+    return reported | {largest: counts[largest] + sum(counts.values()) - sum(reported.values())}
 
 
 def confusion_cells(confusion: Mapping[str, float], is_masked: bool) -> list[float]:

@@ -149,10 +149,10 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
         if run.rounds_committed
         else "No round completed"
     )
-    kept = ", and all received updates are kept"
+    about_updates = ", and all received updates are kept"
     if not (kind := facts.kind).has_rounds:
         done = f"{plural(facts.summary.sums or 0, kind.step)} completed" if kind.step else "There is no result"
-        kept = ""
+        about_updates = ""
     if run.resume_disabled and run.status in ("failed", "interrupted", "stopped"):
         yield Concern(
             level="note" if run.status == "stopped" else "error",
@@ -167,7 +167,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             level="error",
             what="The run failed",
             why=run.reason or "",
-            do=f"{done}{kept}. {steps[0].upper()}{steps[1:]}",
+            do=f"{done}{about_updates}. {steps[0].upper()}{steps[1:]}",
             command=resume if fix.resumes else None,
         )
     elif run.status == "interrupted":
@@ -175,7 +175,7 @@ def _status_concerns(facts: Facts) -> Iterator[Concern]:
             level="error",
             what="The run was interrupted",
             why="the journal records no end and no process is writing to it: it was killed, or the centre restarted",
-            do=f"{done}{kept}. Resume the run",
+            do=f"{done}{about_updates}. Resume the run",
             command=resume,
         )
     elif run.waiting_for:

@@ -19,7 +19,7 @@ class BestRound:
     where: str
     """Where it was evaluated: ``sites`` or ``centre``."""
     kept: bool
-    """Whether its model is still on disk."""
+    """Whether its model is still on disk. The name is a key of the stored summary and of the REST API."""
     model: str
     """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
     caveat: str | None = None
@@ -27,7 +27,7 @@ class BestRound:
 
     @property
     def how_to_keep(self) -> str:
-        """The advice for a model that was not kept."""
+        """The advice for a model that was not retained."""
         return KEEP_BEST if self.model else "only a Flower app's final model is stored"
 
     @property

@@ -25,10 +25,10 @@ from fl.system.files import write_atomic
 FILE = "breakdown.json"
 
 MAX_SITES = 50
-"""Maximum number of sites in a breakdown; those that missed the most rounds are kept."""
+"""Maximum number of sites in a breakdown; those that missed the most rounds are included."""
 
 MAX_UNANSWERED = 20_000
-"""Number of unanswered requests of earlier rounds that are kept, so that a late reply can change their cells."""
+"""Number of unanswered requests of earlier rounds that are stored, so that a late reply can change their cells."""
 
 LETTERS: dict[Outcome, str] = {
     "answered": "a",
@@ -215,15 +215,17 @@ class Tracker:
     def _discard(self, event: events.RoundsDiscarded) -> None:
         """Remove the rounds that a resumed Flower app repeats."""
         last = event.last_round
-        kept: dict[str, int] = {"training": last, "sites": last - event.with_evaluation}
+        last_valid: dict[str, int] = {"training": last, "sites": last - event.with_evaluation}
         self._columns = {number: column for number, column in self._columns.items() if number <= last}
         for cells in self._cells.values():
             del cells[len(self._columns) :]
         for key, points in self._ranges.items():
-            self._ranges[key] = {at: point for at, point in points.items() if at <= kept[key.partition("/")[0]]}
+            self._ranges[key] = {at: point for at, point in points.items() if at <= last_valid[key.partition("/")[0]]}
         for site, latest in self._latest.items():
-            self._latest[site] = {place: answer for place, answer in latest.items() if answer.round <= kept[place]}
-        self._compacted = min(self._compacted, kept["sites"])
+            self._latest[site] = {
+                place: answer for place, answer in latest.items() if answer.round <= last_valid[place]
+            }
+        self._compacted = min(self._compacted, last_valid["sites"])
         self._unanswered = deque(entry for entry in self._unanswered if entry[0] <= last)
         self._num_unanswered = sum(count for _, count in self._unanswered)
 

@@ -103,7 +103,7 @@ def _keep_process(updates: Sequence[UpdateLanded], config: Mapping[str, Any]) ->
         return "idle_s", f"ask the owner of {formatting.names(sites)} to keep the GPU or pod between tasks with idle_s"
     if sites := sites_with(Process.ENDED):
         return "", f"the process is not kept at {formatting.names(sites)}; fl site status shows the owner why"
-    if sites_with(Process.KEPT) and ":" in config.get("task", {}).get("name", ""):
+    if sites_with(Process.LOADED) and ":" in config.get("task", {}).get("name", ""):
         return "", "a reader runs in each round if it shuffles or uses site.round; the sites' logs give the reason"
     return None
 

@@ -143,9 +143,9 @@ class RunSummary:
         if self.guarantee:
             rows.append(("model's privacy", self.guarantee.in_words()))
         if best := self.best:
-            kept = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
+            location = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
             rows += [("best round", f"{best.round}: {best}")]
-            rows += [("best model", kept if best.kept else f"not kept; {best.how_to_keep}")]
+            rows += [("best model", location if best.kept else f"not kept; {best.how_to_keep}")]
         for place, tables in self.tables.items():
             if len(tables.confusion_matrix) == 2:
                 (tn, fp), (fn, tp) = tables.confusion_matrix

@@ -149,12 +149,12 @@ def unset_keys(tables: Mapping[str, Any], written: Written) -> list[str]:
 
 def without_keys(tables: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
     """Return a copy of tables without some tables and dotted keys."""
-    kept = copy.deepcopy(dict(tables))
+    copied = copy.deepcopy(dict(tables))
     for key in keys:
         table, _, name = key.rpartition(".")
-        if isinstance(parent := kept.get(table) if table else kept, dict):
+        if isinstance(parent := copied.get(table) if table else copied, dict):
             parent.pop(name, None)
-    return kept
+    return copied
 
 
 def _for_any_run(config: Sections) -> _Settings:

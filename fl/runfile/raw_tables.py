@@ -97,8 +97,8 @@ def deployed(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 def ignored_note(tables: Mapping[str, Any]) -> str:
     """Name the tables that ``deployed`` removes; empty if there are none."""
-    kept = deployed(tables)
-    names = ", ".join(f"[{name}]" for name in tables if name not in kept)
+    included = deployed(tables)
+    names = ", ".join(f"[{name}]" for name in tables if name not in included)
     return names and f"ignoring the simulation settings in {names}"
 
 

@@ -281,7 +281,7 @@ class SecAggSection:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class JournalConfig:
-    """The ``[journal]`` table: what is kept on disk beyond what a resume needs."""
+    """The ``[journal]`` table: what is retained on disk beyond what a resume needs."""
 
     keep_updates: bool = False
     """Keep each site's update after its round was committed."""

@@ -1,7 +1,7 @@
 """The state of a ``SiteSession`` between two messages, with its encryption (sealing) and erasure.
 
 Flower handles every message in a separate process, so the state must leave the process. It only does so encrypted,
-with a key that is kept elsewhere in the site's memory (``SiteSession.seal``).
+with a key that is held elsewhere in the site's memory (``SiteSession.seal``).
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ class Strategy(ABC):
 
     A strategy is a frozen dataclass whose fields are the options of ``[strategy]``, validated in ``__post_init__``.
     Implement ``rule`` to combine the updates, and override ``step`` for a server optimiser. State between rounds is
-    kept in the checkpointed vectors that ``state_names`` lists, which start from ``initial_state``. To exchange
+    stored in the checkpointed vectors that ``state_names`` lists, which start from ``initial_state``. To exchange
     more than the model with the sites, declare ``site_variables``.
     """
 

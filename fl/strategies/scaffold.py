@@ -55,7 +55,7 @@ class Scaffold(FedAvg):
         update_T += model_T
 
     def update_variables(self, values: Mapping[str, F32], result: RoundResult) -> Mapping[str, F32 | float]:
-        """Update c. A new site starts with cᵢ = 0, so the sum of all variates is kept when N grows."""
+        """Update c. A new site starts with cᵢ = 0, so the sum of all variates stays the same when N grows."""
         previous = float(values["num_sites"])
         num_sites = max(previous, result.num_sites)
         total_P = previous * values["control"] + result.num_survivors * result.means["control"]

@@ -68,12 +68,12 @@ class MiddleMean:
 def network(num_inputs: int, ranks: range) -> tuple[Comparison, ...]:
     """Return the comparisons that put the given ranks in place; other positions stay unsorted."""
     wanted = set(ranks)
-    kept = []
+    needed = []
     for left, right in reversed(list(_batcher(num_inputs))):
         if left in wanted or right in wanted:
-            kept.append(Comparison(left, right, left in wanted, right in wanted))
+            needed.append(Comparison(left, right, left in wanted, right in wanted))
             wanted |= {left, right}
-    return tuple(reversed(kept))
+    return tuple(reversed(needed))
 
 
 def run_network(comparisons: Iterable[Comparison], values_NT: F32, spare_T: F32) -> list[F32]:

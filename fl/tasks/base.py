@@ -244,7 +244,7 @@ class Task(abc.ABC):
         * ``"shared"``: uploaded and aggregated.
         * ``"frozen"``: part of the frozen base. Each site builds it with ``model()`` from the run's seed, and takes
           part only if its digest matches the run's. Training must not change it.
-        * ``"local"``: trained, kept in the site's state from round to round, and never sent.
+        * ``"local"``: trained, stored in the site's state from round to round, and never sent.
 
         Args:
             name: The tensor's key in ``state_dict()``.

@@ -51,7 +51,7 @@ class MemoryAnswers:
     async def once(self, user: str, form: Form, act: Callable[[], Awaitable[Response]]) -> Response:
         """Call ``act``, unless a copy of this request has succeeded or is in progress, and return its response.
 
-        A response with a status of 400 or more, or an exception, reaches the waiting copies but is not kept.
+        A response with a status of 400 or more, or an exception, reaches the waiting copies but is not stored.
         """
         name = (user, form.identity)
         if name not in self._answers:

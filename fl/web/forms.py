@@ -15,7 +15,7 @@ the route. Leave out what does not affect the action, because any difference ref
    ``Form.page``. That page fills in its form again (``fl.web.drafts``). Nothing is sent without the user.
 2. It checks the CSRF token and the role, and calls ``Form.check_complete``.
 3. If it has an answer for this user and ``Form.identity``, it returns that answer (``fl.web.answers``). A copy that
-   arrives during the first request waits for it. Failures are not kept, so that the user can try again.
+   arrives during the first request waits for it. Failures are not stored, so that the user can try again.
 4. Under the lock or in the transaction of the action, it calls ``Form.check`` with the current state, and then acts.
    For a ``StaleFormError`` it renders the macro ``stale`` of ``forms.html``, with the status 409.
 

@@ -121,8 +121,8 @@ def _train(job: WorkerJob, operation: TrainBaseline, section: BaselineSection) -
         )
         facts = {"initial_model": initial_model, "rounds": progress.round, **_facts(observation)}
         influences = _own_influences(observation, training.metrics or ())
-        kept = StoredInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
-        kept.save(site.state)
+        stored = StoredInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
+        stored.save(site.state)
     return progress.num_examples
 
 

@@ -33,7 +33,7 @@ INDEX = "index.json"
 HISTORIES = "histories.json"
 
 AGGREGATED_RETAINED = 3
-"""The number of aggregated versions that are always kept, so that a centre can be restored from a recent backup."""
+"""The number of aggregated versions that are always retained, so that a centre can be restored from a recent backup."""
 
 Version = tuple[int, int]
 """A round and an attempt."""

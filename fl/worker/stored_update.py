@@ -1,4 +1,4 @@
-"""Keeps the result of a masked training, so that a repeated attempt masks it with new keys instead of training again.
+"""Stores the result of a masked training, so that a repeated attempt masks it with new keys instead of training again.
 
 It replaces only ``compute`` in the pipeline, so every check of the new attempt still applies. The file is encrypted
 with AES-256-GCM, and the inputs of the training are its associated data: for any other input it does not decrypt.
@@ -84,16 +84,16 @@ class EncryptedUpdate(Closing):
         self._cohort = sorted(cohort)
 
     def result(self, job: WorkerJob, compute: Callable[[WorkerJob], Result]) -> Result:
-        """Return the kept result if it may be used, or else compute the result for ``keep``.
+        """Return the stored result if it may be used, or else compute the result for ``keep``.
 
         Raises:
             TaskError: If there is none, and this process may not train.
         """
         inputs = self._inputs(job)
-        if inputs and (kept := self._reuse(job, inputs)):
+        if inputs and (stored := self._reuse(job, inputs)):
             log.info("round %d: masking the update of an earlier attempt", job.request.round)
             self.is_reused = True
-            return kept
+            return stored
         if not self._offer.may_train:
             raise TaskError("the kept update does not fit this attempt", public=True)
         self.erase()
@@ -110,7 +110,7 @@ class EncryptedUpdate(Closing):
             return
         inputs, values, facts = self._new
         self._new = None
-        writer = ThreadPoolExecutor(1, "kept update")
+        writer = ThreadPoolExecutor(1, "stored update")
         self._writing = writer.submit(self._write, inputs, values, facts | {"state": state_fingerprint})
         writer.shutdown(wait=False)
 
@@ -149,7 +149,7 @@ class EncryptedUpdate(Closing):
         self._new = inputs, {"update": result.arrays}, copy.deepcopy(facts)
 
     def _reuse(self, job: WorkerJob, inputs: bytes) -> Result | None:
-        """Return the kept result, and repeat the other effects of its training."""
+        """Return the stored result, and repeat the other effects of its training."""
         values = state_file.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)), is_authenticated=True)
         if values is None:
             return None

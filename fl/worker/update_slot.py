@@ -1,6 +1,6 @@
 """The two files in a site's store through which the runner and a task exchange a stored update.
 
-They exist only during the task. Without ``OFFER``, as in a simulation, nothing is kept.
+They exist only during the task. Without ``OFFER``, as in a simulation, nothing is stored.
 """
 
 from __future__ import annotations

@@ -195,7 +195,7 @@ class Worker:
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
 
-    def _releasable_result(self, job: WorkerJob, rule: Rule, kept: EncryptedUpdate | None = None) -> Result:
+    def _releasable_result(self, job: WorkerJob, rule: Rule, stored: EncryptedUpdate | None = None) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
@@ -209,14 +209,14 @@ class Worker:
             use_site(job.private.site if job.private else job.site),
             disclosure.adding_locations(is_allowed=not request_checks.hides_records(job)),
         ):
-            exact = kept.result(job, compute) if kept else compute(job)
+            exact = stored.result(job, compute) if stored else compute(job)
         request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)
 
         if versions:  # before the update is stored, which refers to this version
             versions.save(job.site.state, version)
-        if kept:
-            kept.keep(versions.fingerprint(version) if versions and version else "")
+        if stored:
+            stored.keep(versions.fingerprint(version) if versions and version else "")
         _count_query(job, rule, exact)
         release = releases.of_result(job, rule, exact)
         return _charge(job, release, result)
@@ -267,11 +267,11 @@ class Worker:
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
         contribution = Contribution(job)
-        kept = self._stored_update(job, rule)
+        stored = self._stored_update(job, rule)
 
         def compute_update(_: Arrays) -> LocalUpdate:
             """Called in the stage ``mask``, once the protocol has accepted the server's message."""
-            update = _as_update(self._releasable_result(job, rule, kept))
+            update = _as_update(self._releasable_result(job, rule, stored))
             if rule.is_query and not job.private:
                 return dataclasses.replace(update, vector_P=update.vector_P.astype(np.float32))
             rounder = self.rounder(job.request) if rule.is_update and not job.private else None
@@ -283,7 +283,7 @@ class Worker:
         arrays, subjects = _shape_and_subjects(job, rule)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None
-        with kept or contextlib.nullcontext():
+        with stored or contextlib.nullcontext():
             reply = answer_securely(
                 self.site.id,
                 job.secure,
@@ -295,7 +295,7 @@ class Worker:
                 terms,
                 noise_key,
                 policy=job.policy.secagg,
-                on_accepted=kept.accept if kept else None,
+                on_accepted=stored.accept if stored else None,
                 on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, CompareModels) else None,
                 write_vector=self.write_vector,
                 finish=contribution.apply,
@@ -307,14 +307,14 @@ class Worker:
         if contribution.token:
             reply = dataclasses.replace(reply, report={**reply.report, TOKEN: contribution.token})
         refusal = reply.release.refusal if reply.release else ""
-        if kept and refusal and reply.refusal_cause not in DECLINED:
-            kept.erase()  # the update itself may be the cause
-        elif kept and kept.is_reused:
+        if stored and refusal and reply.refusal_cause not in DECLINED:
+            stored.erase()  # the update itself may be the cause
+        elif stored and stored.is_reused:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
         return reply
 
     def _stored_update(self, job: WorkerJob, rule: Rule) -> EncryptedUpdate | None:
-        """Return the place for a masked training's result, if the runner offers one. A private sum is never kept."""
+        """Return the place for a masked training's result, if the runner offers one. A private sum is never stored."""
         if self.store is None or job.private or not (rule.is_update and computes(job.request)):
             return None
         offer = Offer.read(self.store)

@@ -512,7 +512,7 @@ class Analytics:
         )
 
     def vote(self, file: Path, answers: Participation) -> dict[str, Any]:
-        """Count the sites that accept a model. The receipt of a masked vote is kept in the journal."""
+        """Count the sites that accept a model. The receipt of a masked vote is stored in the journal."""
         query = Vote(model=self.prepare_model(file))
         result = self.run(SingleQuery(Step(query, file)), answers)
         votes = {site: bool(query.read(vote_P)["yes"]) for site, vote_P in result.basis.per_site.items()}

@@ -30,13 +30,13 @@ def from_moments(
     is_suppressed: bool = False,
     has_target: bool = True,
 ) -> dict[str, Any]:
-    """Derive the overrides of ``[task]`` from the pooled column statistics. A scale set in the run file is kept.
+    """Derive the overrides of ``[task]`` from the pooled column statistics. A scale set in the run file is unchanged.
 
     Args:
         data: The ``[data]`` table.
         task: The ``[task]`` table.
         columns: The result of ``Moments``, with the target last. One that is ``absent`` gets no overrides.
-        is_suppressed: Whether a site suppresses small counts. All classes are then kept, because a class with the
+        is_suppressed: Whether a site suppresses small counts. All classes are then included, because a class with the
             count 0 may occur, and the site that has it would refuse to train without it.
         has_target: If false, the last column is an input too.
 
@@ -61,10 +61,10 @@ def from_moments(
                 continue
             category_counts = counts[name][:-1]
             min_count = min(data.min_count, max(category_counts, default=0))
-            kept_indices = [index for index, count in enumerate(category_counts) if count >= min_count]
-            overrides.setdefault("categories", {})[name] = [values[index] for index in kept_indices]
-            kept_counts = [category_counts[index] for index in kept_indices]
-            counts[name] = [*kept_counts, sum(counts[name]) - sum(kept_counts)]
+            included_indices = [index for index, count in enumerate(category_counts) if count >= min_count]
+            overrides.setdefault("categories", {})[name] = [values[index] for index in included_indices]
+            included_counts = [category_counts[index] for index in included_indices]
+            counts[name] = [*included_counts, sum(counts[name]) - sum(included_counts)]
     if data.classes == "found" and task.get("classes") and has_target and not is_suppressed:
         found = [name for name, count in zip(task["classes"], target["values"].values(), strict=True) if count]
         if len(found) < 2:

@@ -4,7 +4,7 @@ A round goes through these states, each recorded as an event in the journal::
 
     opened ──► (updates arrive one by one) ──► closed ──► committed ──► evaluated
       ▲   └──► abandoned: too few sites replied in time
-      └────────────┘  at most ``round.attempts`` times; received updates are kept
+      └────────────┘  at most ``round.attempts`` times; received updates are retained
 
 ``Engine.run`` is called once by the process that holds the journal: Flower's ServerApp, a simulation or a test. It
 sends requests through ``port.Sites`` and polls for the replies. Secure aggregation and differential privacy are
@@ -114,7 +114,7 @@ class Engine(BaseEngine):
         self.terms = self.mode.terms
         self.collect = self.mode.collector(strategy)
         self.initial_model = InitialModel(self.exchange, config, self.credentials)
-        self._kept_best: int | None = None
+        self._retained_best: int | None = None
 
     def _recover(self) -> None:
         super()._recover()
@@ -159,7 +159,7 @@ class Engine(BaseEngine):
 
     def _complete_retained_models(self) -> None:
         retained_models.warn_about_best_by(self.exchange, self.config)
-        for number in dict.fromkeys(filter(None, (self.state.committed_rounds, self._best_to_keep()))):
+        for number in dict.fromkeys(filter(None, (self.state.committed_rounds, self._best_to_retain()))):
             sites: Collection[str] = self.state.evaluating_sites(number)
             following = self.state.rounds.get(number + 1)
             if following and following.sum and not following.sum.evaluation_rows:  # a query evaluated this model
@@ -240,8 +240,8 @@ class Engine(BaseEngine):
             )
 
     def _complete_models(self) -> None:
-        """Add the frozen parameters to the final model, and to the best one if it is kept."""
-        complete_model.complete(self.journal, filter(None, (self.state.committed_rounds, self._best_to_keep())))
+        """Add the frozen parameters to the final model, and to the best one if it is retained."""
+        complete_model.complete(self.journal, filter(None, (self.state.committed_rounds, self._best_to_retain())))
 
     # ---- round 0: the initial model ----
 
@@ -862,9 +862,9 @@ class Engine(BaseEngine):
 
     def _prune(self, *, whole: bool = False) -> None:
         keep = self.config.journal
-        best = self._best_to_keep()
-        whole |= best != self._kept_best  # the previous best model may be anywhere
-        self._kept_best = best
+        best = self._best_to_retain()
+        whole |= best != self._retained_best  # the previous best model may be anywhere
+        self._retained_best = best
         checkpoint.prune(
             self.journal,
             keep_updates=keep.keep_updates,
@@ -874,7 +874,7 @@ class Engine(BaseEngine):
             keep_initial=self.config.baseline is not None,
         )
 
-    def _best_to_keep(self) -> int | None:
+    def _best_to_retain(self) -> int | None:
         if not self.config.journal.keep_best:
             return None
         best = best_round(self.state, self.config.evaluation.best_by, directions=self.config.evaluation.directions)

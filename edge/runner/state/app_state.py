@@ -161,7 +161,7 @@ def without_stored_state(context: bytes) -> bytes:
 
 def _is_transient(name: str, keys: Collection[str]) -> bool:
     """Whether a record is one that fedfleet's mods keep in ``context.state``, and that must not outlive the run."""
-    return name in (node.RELEASE, node.KEPT) or (name == node.RECORD and SESSION_KEYS.issuperset(keys))
+    return name in (node.RELEASE, node.STORED_TRAINING) or (name == node.RECORD and SESSION_KEYS.issuperset(keys))
 
 
 def _digest(value: object) -> str:

@@ -111,7 +111,7 @@ class Design:
             RunError: If a level, or a value of a binary column, has fewer than ``min_cell`` rows but not none.
         """
         moments, counts, rows = iter(total["moments"].T.tolist()), iter(total["levels"].tolist()), total.rows
-        kept: dict[int, tuple[float, float]] = {}
+        scaling: dict[int, tuple[float, float]] = {}
         references: dict[str, Term] = {}
         for cell, count in zip(self.cells[::-1], total["levels"][::-1], strict=False):
             check_cell(count, min_cell, cell.what, cell.fix)
@@ -131,9 +131,9 @@ class Design:
                     continue
                 mean, deviation = count / rows, math.sqrt(count * (rows - count) / (rows * (rows - 1)))
             if not is_constant(mean, deviation):
-                kept[index] = mean, deviation
-        centres_T, scales_T = np.array(list(kept.values())).reshape(-1, 2).T
-        return Basis(self, tuple(kept), centres_T, scales_T, tuple(references.values()))
+                scaling[index] = mean, deviation
+        centres_T, scales_T = np.array(list(scaling.values())).reshape(-1, 2).T
+        return Basis(self, tuple(scaling), centres_T, scales_T, tuple(references.values()))
 
     def basis(self, step: Step) -> Basis:
         """At a site: read ``Basis.arguments`` from a step.

@@ -209,13 +209,13 @@ def negligible_curvature(hessian_PP: F64) -> float:
 
 def independent(hessian_PP: F64, negligible: float) -> I64:
     """Return the parameters whose Cholesky pivot, given the earlier ones of them, is not negligible."""
-    factor_PP, kept = np.zeros_like(hessian_PP), []
+    factor_PP, included = np.zeros_like(hessian_PP), []
     for index in range(len(hessian_PP)):
         column = hessian_PP[index:, index] - factor_PP[index:] @ factor_PP[index]
         if column[0] > negligible:
             factor_PP[index:, index] = column / math.sqrt(column[0])
-            kept.append(index)
-    return np.array(kept, np.int64)
+            included.append(index)
+    return np.array(included, np.int64)
 
 
 def invert(hessian_AA: F64) -> tuple[F64 | None, float]:

@@ -40,9 +40,9 @@ class Spells:
         first_N, end_N = np.searchsorted(times_T, [entry_N, time_N], "right")
         return cls(first_N, end_N - 1, is_event_N, group_N.astype(np.int64))
 
-    def select(self, is_kept_N: npt.NDArray[np.bool_]) -> Spells:
+    def select(self, is_included_N: npt.NDArray[np.bool_]) -> Spells:
         """Return some of the rows."""
-        return Spells(*(getattr(self, field.name)[is_kept_N] for field in dataclasses.fields(self)))
+        return Spells(*(getattr(self, field.name)[is_included_N] for field in dataclasses.fields(self)))
 
     def counts(self, groups: int) -> tuple[I64, I64]:
         """Return the events and the rows at risk, each of shape ``(G, T)``."""
@@ -90,8 +90,8 @@ def chi_squared_test(excess_G: F64, covariances_Q: F64) -> dict[str, Any]:
     covariance_GG[np.triu_indices(len(excess_G), 1)] = covariances_Q
     covariance_GG += covariance_GG.T
     values_G, vectors_GG = np.linalg.eigh(covariance_GG - np.diag(covariance_GG.sum(axis=1)))
-    is_kept = values_G > RANK_TOLERANCE * values_G.max()
-    if not (df := int(is_kept.sum())):
+    is_nonzero = values_G > RANK_TOLERANCE * values_G.max()
+    if not (df := int(is_nonzero.sum())):
         return {"chi_squared": None, "df": 0, "p_value": None}
-    statistic = float(((excess_G @ vectors_GG[:, is_kept]) ** 2 / values_G[is_kept]).sum())
+    statistic = float(((excess_G @ vectors_GG[:, is_nonzero]) ** 2 / values_G[is_nonzero]).sum())
     return {"chi_squared": statistic, "df": df, "p_value": distributions.chi_squared_sf(statistic, df)}

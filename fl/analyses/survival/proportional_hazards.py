@@ -48,16 +48,16 @@ def table(total: Total, solution: Solution, labels: Sequence[str]) -> list[dict[
     """Return a joint test of the estimated terms with each label, and then of all."""
     blocks, (rows, columns) = np.zeros((3, len(labels), len(labels))), np.triu_indices(len(labels))
     blocks[:, rows, columns] = blocks[:, columns, rows] = total["time_information"].reshape(3, -1)
-    kept = np.flatnonzero(~solution.is_aliased_P)
-    scales_T, labels_T = np.sqrt(np.diag(blocks[0])[kept]), np.array(labels)[kept]
-    own_TT, mixed_TT, products_TT = blocks[:, kept[:, None], kept] / np.outer(scales_T, scales_T)
-    score_T = total["time_score"][kept] / scales_T
+    estimable = np.flatnonzero(~solution.is_aliased_P)
+    scales_T, labels_T = np.sqrt(np.diag(blocks[0])[estimable]), np.array(labels)[estimable]
+    own_TT, mixed_TT, products_TT = blocks[:, estimable[:, None], estimable] / np.outer(scales_T, scales_T)
+    score_T = total["time_score"][estimable] / scales_T
     variance_TT = products_TT - mixed_TT @ np.linalg.solve(own_TT, mixed_TT)
     if "time_residuals" in total.values:
         squares_UU, upper = np.zeros((2 * len(labels),) * 2), np.triu_indices(2 * len(labels))
         squares_UU[upper] = squares_UU[upper[::-1]] = total["time_residuals"]
-        both = np.concatenate([kept, kept + len(labels)])
-        projection_TU = np.hstack([-np.linalg.solve(own_TT, mixed_TT).T, np.eye(len(kept))]) / np.tile(scales_T, 2)
+        both = np.concatenate([estimable, estimable + len(labels)])
+        projection_TU = np.hstack([-np.linalg.solve(own_TT, mixed_TT).T, np.eye(len(estimable))]) / np.tile(scales_T, 2)
         variance_TT = projection_TU @ squares_UU[np.ix_(both, both)] @ projection_TU.T
 
     def test(label: str, places: npt.NDArray[np.intp]) -> dict[str, Any]:
@@ -67,4 +67,4 @@ def table(total: Total, solution: Solution, labels: Sequence[str]) -> list[dict[
         return {"term": label, "statistic": statistic, "df": len(places), "p_value": p_value}
 
     tests = [test(label, np.flatnonzero(labels_T == label)) for label in dict.fromkeys(labels_T.tolist())]
-    return [*tests, test("GLOBAL", np.arange(len(kept)))]
+    return [*tests, test("GLOBAL", np.arange(len(estimable)))]

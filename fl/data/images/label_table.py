@@ -200,7 +200,7 @@ def column_names(path: Path, columns: Columns, own: SiteTask) -> list[str]:
         columns=wanted, numbers=(), separator=",", decimal=None, encoding=encoding, header=own.header, rules={}
     )
     with data_warnings.collect():  # about the formats of columns that are not used
-        return next((list(batch.kept) for batch in batches.read_batches(path, request, None)), [])
+        return next((list(batch.copied) for batch in batches.read_batches(path, request, None)), [])
 
 
 def write_shard_table(

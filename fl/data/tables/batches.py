@@ -37,7 +37,7 @@ class Batch:
     columns: Mapping[str, Any]
     """The requested columns."""
 
-    kept: Mapping[str, Any]
+    copied: Mapping[str, Any]
     """The columns to copy, under their names in the file."""
 
     rows: I64
@@ -52,14 +52,14 @@ class Batch:
 
 @dataclasses.dataclass(frozen=True)
 class Selection:
-    """The positions of the requested and of the kept columns in a header."""
+    """The positions of the requested and of the copied columns in a header."""
 
     columns: Mapping[str, int]
-    kept: Mapping[str, int]
+    copied: Mapping[str, int]
 
     @classmethod
     def of(cls, path: Path, names: Sequence[str], wanted: Sequence[str], keep: Sequence[str] | None) -> Selection:
-        """Locate the columns. Without ``keep``, all others are kept; unnamed and repeated ones get their position.
+        """Locate the columns. Without ``keep``, all others are copied; unnamed and repeated ones get their position.
 
         Raises:
             TaskError: If a column is missing.
@@ -67,24 +67,24 @@ class Selection:
         columns = header.locate(path, wanted, names)
         if keep is not None:
             return cls(columns, {names[place]: place for place in header.locate(path, keep, names).values()})
-        kept: dict[str, int] = {}
+        copied: dict[str, int] = {}
         for place in sorted({*range(len(names))} - {*columns.values()}):
             name = names[place] if names[place].strip() else f"column_{place + 1}"
-            while name in kept:
+            while name in copied:
                 name = f"{name}_{place + 1}"
-            kept[name] = place
-        return cls(columns, kept)
+            copied[name] = place
+        return cls(columns, copied)
 
     @property
     def places(self) -> list[int]:
         """The positions of all columns that must be read."""
-        return sorted({*self.columns.values(), *self.kept.values()})
+        return sorted({*self.columns.values(), *self.copied.values()})
 
     def batch(self, by_place: Mapping[int, Any], start: int, **more: Any) -> Batch:
         """Build the batch that follows ``start`` rows."""
-        columns, kept = ({name: by_place[at] for name, at in of.items()} for of in (self.columns, self.kept))
-        rows = np.arange(start + 1, start + 1 + len(next(iter((columns or kept).values()))))
-        return Batch(columns=columns, kept=kept, rows=rows, **more)
+        columns, copied = ({name: by_place[at] for name, at in of.items()} for of in (self.columns, self.copied))
+        rows = np.arange(start + 1, start + 1 + len(next(iter((columns or copied).values()))))
+        return Batch(columns=columns, copied=copied, rows=rows, **more)
 
 
 def read_batches(
@@ -139,27 +139,27 @@ def _parquet(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -
 def _statistics_file(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     def locate(names: Sequence[str]) -> dict[str, int]:
         selection = Selection.of(path, names, request.columns, keep)
-        return {**selection.columns, **{f"\0{name}": place for name, place in selection.kept.items()}}
+        return {**selection.columns, **{f"\0{name}": place for name, place in selection.copied.items()}}
 
     cells, _ = readstat.read_cells(path, request, locate)
     columns = {name: values for name, values in cells.items() if name[0] != "\0"}
-    kept = {name[1:]: values for name, values in cells.items() if name[0] == "\0"}
-    yield Batch(columns=columns, kept=kept, rows=np.arange(1, len(next(iter(cells.values()))) + 1))
+    copied = {name[1:]: values for name, values in cells.items() if name[0] == "\0"}
+    yield Batch(columns=columns, copied=copied, rows=np.arange(1, len(next(iter(cells.values()))) + 1))
 
 
 def _workbook(path: Path, request: ReaderArguments, keep: Sequence[str] | None) -> Iterator[Batch]:
     sheet, names, rows, _, (top, left) = workbook.read_sheet(path, request)
     selection = Selection.of(path, names, request.columns, keep)
-    numeric = [name for name, at in selection.kept.items() if any(type(row[at]) in (int, float) for row in rows)]
+    numeric = [name for name, at in selection.copied.items() if any(type(row[at]) in (int, float) for row in rows)]
     shown = padded.read(path, sheet) if numeric else {}
     if shown is None:
         what = "number formats cannot be read, so IDs that are stored as numbers lose their leading zeros"
         data_warnings.warn(f"{path}: {what}; if column {', '.join(numeric[:5])} has any, save it as .xlsx", public=what)
     elif shown:
-        # The kept cells are copied, because a kept column can also be an input, which is read by its value.
+        # The cells are duplicated, because a copied column can also be an input, which is read by its value.
         for number, row in enumerate(rows, top):
-            row += [shown.get((number, left + at), row[at]) for at in selection.kept.values()]
-        selection = Selection(selection.columns, {name: at for at, name in enumerate(selection.kept, len(names))})
+            row += [shown.get((number, left + at), row[at]) for at in selection.copied.values()]
+        selection = Selection(selection.columns, {name: at for at, name in enumerate(selection.copied, len(names))})
     return from_rows(selection, rows, len(rows), usual=None)
 
 
@@ -293,7 +293,7 @@ def _without_empty_rows(batch: Batch) -> Batch:
     from pyarrow import compute
 
     is_empty = np.ones(len(batch.rows), np.bool_)
-    for values in (*batch.columns.values(), *batch.kept.values()):
+    for values in (*batch.columns.values(), *batch.copied.values()):
         if isinstance(values, list):
             is_empty &= np.array([not words.as_text(cell) for cell in values], np.bool_)
         else:
@@ -309,5 +309,5 @@ def _without_empty_rows(batch: Batch) -> Batch:
         }
 
     return dataclasses.replace(
-        batch, columns=select_rows(batch.columns), kept=select_rows(batch.kept), rows=batch.rows[left]
+        batch, columns=select_rows(batch.columns), copied=select_rows(batch.copied), rows=batch.rows[left]
     )

@@ -97,7 +97,7 @@ def _unused_columns(reader: Reader, path: Path, own: SiteTask) -> Iterable[str]:
         header=own.header or reader.header,
         rules={},
     )
-    return next((list(batch.kept) for batch in batches.read_batches(path, request, None)), [])
+    return next((list(batch.copied) for batch in batches.read_batches(path, request, None)), [])
 
 
 def _read_identifiers(reader: Reader, table: Table, column: str, own: SiteTask) -> Any:

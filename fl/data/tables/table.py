@@ -105,11 +105,11 @@ class Table:
         return "; ".join([", ".join(form), *(f"{what} left out" for what in self._left_out)])
 
     def row(self, place: int) -> int:
-        """Return the 1-based row number in the file for an index among the kept rows."""
+        """Return the 1-based row number in the file for an index among the included rows."""
         return place + 1 if self._rows is None else int(self._rows[place])
 
     def file_rows(self) -> I64:
-        """Return ``row`` for all kept rows."""
+        """Return ``row`` for all included rows."""
         return np.arange(1, self.num_rows + 1) if self._rows is None else self._rows
 
     def has_row(self, row: int) -> bool:
@@ -120,10 +120,10 @@ class Table:
         """Remove rows, counted in ``format_description``; ``what`` names them, with ``{s}`` for the plural."""
         if not (count := int(is_dropped.sum())):
             return
-        kept = np.flatnonzero(~is_dropped)
+        included = np.flatnonzero(~is_dropped)
         self.columns = {name: values.filter(~is_dropped) for name, values in self.columns.items()}
-        self._parsed = {name: values[kept] for name, values in self._parsed.items()}
-        self._rows, self.num_rows = kept + 1 if self._rows is None else self._rows[kept], len(kept)
+        self._parsed = {name: values[included] for name, values in self._parsed.items()}
+        self._rows, self.num_rows = included + 1 if self._rows is None else self._rows[included], len(included)
         self._parsed_dates.clear()
         vars(self).pop("_texts", None)
         self._left_out.append(f"{count:,} {what.format(s='s' * (count > 1))}")
@@ -533,9 +533,9 @@ class Table:
             parsed = {text: date for text, date in parsed.items() if date.day != np.inf}
         if rules.warns:
             missing = rules.missing_days
-            kept = {text: date for text, date in parsed.items() if date.day not in missing}
+            valid = {text: date for text, date in parsed.items() if date.day not in missing}
             with self.checking():
-                checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
+                checks.check_parsed_dates(self.path, column, valid, rules.year_cutoff)
         return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
 
     def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, Order | None]:

@@ -140,10 +140,12 @@ class _Comparison:
         yield from candidates
         rewritten = {pair for pair in all_pairs if self._is_rewritten(pair, by_id=by_id)}
         for pairs in candidates:
-            kept = tuple(pair for pair in pairs if pair not in rewritten)
-            num_matching = len(kept) + 1 if by_id else len(kept)
-            if kept and kept != pairs and num_matching > len(pairs) - len(kept):  # otherwise these are other people
-                yield kept
+            unchanged = tuple(pair for pair in pairs if pair not in rewritten)
+            num_matching = len(unchanged) + 1 if by_id else len(unchanged)
+            if (
+                unchanged and unchanged != pairs and num_matching > len(pairs) - len(unchanged)
+            ):  # otherwise these are other people
+                yield unchanged
 
     def _is_rewritten(self, pair: tuple[str, str], *, by_id: bool) -> bool:
         old_N, new_N = self._rows((pair,), by_id=by_id)

@@ -69,11 +69,11 @@ def digest_table(batches: Iterable[Batch], key: bytes, id_column: str | None) ->
 
 def _by_normal_name(batch: Batch) -> dict[str, Any]:
     columns: dict[str, Any] = {}
-    for written in sorted(batch.kept):
+    for written in sorted(batch.copied):
         name = words.normalise(written)
         while name in columns:  # a table may have both Age and age
             name += "'"
-        columns[name] = batch.kept[written]
+        columns[name] = batch.copied[written]
     return columns
 
 

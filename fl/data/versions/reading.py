@@ -34,7 +34,7 @@ def table_files(root: Path) -> list[Path]:
 def read(
     path: Path, declared: Sequence[str], given: Sequence[str] | None, encoding: str | None = None
 ) -> Iterator[Iterator[Batch]]:
-    """Yield the batches of a file's table, or of each sheet. All columns are in ``Batch.kept``.
+    """Yield the batches of a file's table, or of each sheet. All columns are in ``Batch.copied``.
 
     Args:
         path: The file.

@@ -1,6 +1,6 @@
 """A run's own copy of its Flower app, from which the ServerApp is imported.
 
-The copy is among the run's files, so whatever the app writes next to its source is kept, however the process ends.
+The copy is among the run's files, so whatever the app writes next to its source is retained, however the process ends.
 """
 
 from __future__ import annotations

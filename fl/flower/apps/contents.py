@@ -101,7 +101,7 @@ def measure_reply(reply: Message) -> Measurements:
 
 
 def measure(values: Mapping[str, object]) -> Measurements:
-    """Return the number of examples and the numeric values. NaN and infinity are kept, because they show divergence."""
+    """Return the number of examples and the numeric values. NaN and infinity remain, because they show divergence."""
     num_examples, metrics, is_complete = 0, dict[str, float](), True
     for name, value in _flatten(values.items()):
         if name in EXAMPLE_COUNTS:
@@ -111,8 +111,8 @@ def measure(values: Mapping[str, object]) -> Measurements:
         else:
             is_complete = False
     if len(metrics) > MAX_METRICS:
-        kept = list(dict.fromkeys([*main_names(metrics), *metrics]))[:MAX_METRICS]
-        metrics, is_complete = {name: metrics[name] for name in kept}, False
+        included = list(dict.fromkeys([*main_names(metrics), *metrics]))[:MAX_METRICS]
+        metrics, is_complete = {name: metrics[name] for name in included}, False
     return Measurements(num_examples, metrics, is_complete)
 
 

@@ -57,7 +57,7 @@ class Delivery(AppGrid):
         self._names: dict[int, str] = {}
         self._unsent: dict[str, _Unsent] = {}
         self._unanswered: dict[str, Message | None] = {}
-        """The messages that were sent, each with its copy for resending, if that is still kept."""
+        """The messages that were sent, each with its copy for resending, if that is still stored."""
         self._latest: dict[int, collections.deque[str]] = collections.defaultdict(collections.deque)
         self._is_in_secure_round = False
         self._failure: ProcessError | None = None

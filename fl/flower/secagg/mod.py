@@ -58,7 +58,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     secure, request, payload, arrays = stage_of(message, context)
     site, release = site_of(context), releases.of_request(request)
     is_count = COUNT in stage_record
-    kept = stored_training.StoredTraining(context, str(stage_record.get(STEP)), is_count=is_count)
+    stored = stored_training.StoredTraining(context, str(stage_record.get(STEP)), is_count=is_count)
     if is_count:
         arrays = PLACEHOLDER_LAYOUT.split(np.zeros(1, np.float32))
     elif request.stage == "agree":
@@ -66,7 +66,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
 
     def train(arrays: Arrays) -> LocalUpdate:
         nonlocal release
-        update = _train(message, context, call_next, kept)
+        update = _train(message, context, call_next, stored)
         check_minimums(policy, update.num_examples)
         note_unprotected(secure.directory, site.access.budget, run_of(context), release.request)
         release = dataclasses.replace(release, protection="masked", rows=update.num_examples)
@@ -79,7 +79,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
         if request.stage == "advertise":
             policy.check_non_private()
         reply = answer_securely(
-            site.id, secure, request, payload, arrays, train, policy=policy.secagg, on_accepted=kept.accept
+            site.id, secure, request, payload, arrays, train, policy=policy.secagg, on_accepted=stored.accept
         )
         if request.stage == "forget":  # the one stage that every release answers outside a session
             reply = dataclasses.replace(reply, report={MAX_CLIP: policy.secagg.max_clip})
@@ -153,7 +153,7 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
 
 
 def _train(
-    message: Message, context: Context, call_next: ClientAppCallable, kept: stored_training.StoredTraining
+    message: Message, context: Context, call_next: ClientAppCallable, stored: stored_training.StoredTraining
 ) -> LocalUpdate:
     """Call the app's train function, and return its update to the received model."""
     before = {name: array.numpy() for name, array in model_of(message.content, "the request")[1].items()}
@@ -165,7 +165,7 @@ def _train(
             raise UpdateError("the app failed: see the site's log")
         return reply.content
 
-    content = kept.reply(message, call_app)
+    content = stored.reply(message, call_app)
     after = {name: array.numpy() for name, array in model_of(content, "the app's reply")[1].items()}
     if difference := Layout.of(before).difference(Layout.of(after)):
         raise UpdateError(f"the app's reply: {difference}")

@@ -37,7 +37,7 @@ class Counters:
     """What a workflow carries from one round to the next, or from an interrupted attempt to its repetition."""
 
     run: str = ""
-    """The run id in the sites' ledgers. It is chosen in the first round, and kept when the run is resumed."""
+    """The run id in the sites' ledgers. It is chosen in the first round, and reused when the run is resumed."""
     sums: NonNegativeInt = 0
     """The number of completed rounds."""
     round: NonNegativeInt = 0

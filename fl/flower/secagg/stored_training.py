@@ -1,7 +1,7 @@
 """Lets a round of a Flower app train once, although the count of rows and each attempt ask for its result.
 
 Until the site signs the round's survivors, a record of ``context.state`` has the app's reply and its state after the
-training. A large reply is not kept. The record then has the state before the training, from which the app trains again.
+training. A large reply is not stored. The record then has the state from before, from which the app trains again.
 The record stays at the site, and does not outlive the site's process.
 
 Guarantee: of the attempts in which one reply is masked, at most one can be unmasked; see ``fl.worker.stored_update``.
@@ -21,13 +21,13 @@ from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import exclude_each_other
 
 MAX_REPLY_BYTES = 8 << 20
-"""The largest model whose update is kept in every round, in case that the attempt fails."""
+"""The largest model whose update is stored in every round, in case that the attempt fails."""
 MAX_COUNTED_REPLY_BYTES = 64 << 20
 """The same for the count of rows, after which the update is certainly needed."""
 MAX_STATE_BYTES = 256 << 20
-"""With a larger state nothing is kept, because a context must fit into one message."""
+"""With a larger state nothing is stored, because a context must fit into one message."""
 
-_OWN_RECORDS = (node.RECORD, node.RELEASE, node.KEPT)
+_OWN_RECORDS = (node.RECORD, node.RELEASE, node.STORED_TRAINING)
 
 
 class StoredTraining:
@@ -52,16 +52,16 @@ class StoredTraining:
         self._cohort = sorted(cohort)
 
     def reply(self, request: Message, train: Callable[[], RecordDict]) -> RecordDict:
-        """Return the content of the app's reply: the kept one if it may be used, or else the result of ``train``."""
-        kept: dict[str, Any] = dict(self._context.state.config_records.get(node.KEPT, {}))
-        is_same_round = kept.get("step") == self._step
-        if is_same_round and "reply" not in kept:
-            self._restore(kept["state"])
-        elif is_same_round and kept["request"] == request.content.object_id and self._may_reuse(kept):
-            self._keep(kept)
+        """Return the content of the app's reply: the stored one if it may be used, or else the result of ``train``."""
+        stored: dict[str, Any] = dict(self._context.state.config_records.get(node.STORED_TRAINING, {}))
+        is_same_round = stored.get("step") == self._step
+        if is_same_round and "reply" not in stored:
+            self._restore(stored["state"])
+        elif is_same_round and stored["request"] == request.content.object_id and self._may_reuse(stored):
+            self._store(stored)
             if not self._is_count:
-                self._restore(kept["state"])
-            return records_from_bytes(kept["reply"])
+                self._restore(stored["state"])
+            return records_from_bytes(stored["reply"])
         erase(self._context)
         return self._train(request, train)
 
@@ -76,24 +76,24 @@ class StoredTraining:
         finally:
             if self._is_count:
                 self._restore(before)
-        kept: dict[str, Any] = {"step": self._step, "state": state}
+        stored: dict[str, Any] = {"step": self._step, "state": state}
         if keeps_reply:
-            kept |= {"request": request_id, "reply": records_to_bytes(content), "round": "", "cohorts": []}
+            stored |= {"request": request_id, "reply": records_to_bytes(content), "round": "", "cohorts": []}
         if len(state) <= MAX_STATE_BYTES:
-            self._keep(kept)
+            self._store(stored)
         return content
 
-    def _may_reuse(self, kept: dict[str, Any]) -> bool:
+    def _may_reuse(self, stored: dict[str, Any]) -> bool:
         if self._is_count:
             return True
-        are_exclusive = all(exclude_each_other(json.loads(cohort), self._cohort) for cohort in kept["cohorts"])
-        return kept["round"] in ("", self._round) and are_exclusive
+        are_exclusive = all(exclude_each_other(json.loads(cohort), self._cohort) for cohort in stored["cohorts"])
+        return stored["round"] in ("", self._round) and are_exclusive
 
-    def _keep(self, kept: dict[str, Any]) -> None:
+    def _store(self, stored: dict[str, Any]) -> None:
         """Store the record, with this attempt among those in which its reply is masked."""
-        if "reply" in kept and not self._is_count:
-            kept = kept | {"round": self._round, "cohorts": sorted({*kept["cohorts"], json.dumps(self._cohort)})}
-        self._context.state[node.KEPT] = ConfigRecord(kept)
+        if "reply" in stored and not self._is_count:
+            stored = stored | {"round": self._round, "cohorts": sorted({*stored["cohorts"], json.dumps(self._cohort)})}
+        self._context.state[node.STORED_TRAINING] = ConfigRecord(stored)
 
     def _state(self) -> bytes:
         """Serialise the app's part of ``context.state``."""
@@ -109,4 +109,4 @@ class StoredTraining:
 
 def erase(context: Context) -> None:
     """Delete the record."""
-    context.state.pop(node.KEPT, None)
+    context.state.pop(node.STORED_TRAINING, None)

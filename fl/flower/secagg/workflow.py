@@ -513,9 +513,9 @@ class _ResumableWorkflow(SecAggWorkflow):
 
     def _state(self, sums: int, spent: str = "") -> str:
         counters = Counters(run=self._run, sums=sums, round=self._round, answers=self._answers, spent=spent)
-        kept = self.counters
+        current = self.counters
         carried = dataclasses.replace(
-            counters, next_clips=kept.next_clips, weight_cap=kept.weight_cap, warnings=kept.warnings
+            counters, next_clips=current.next_clips, weight_cap=current.weight_cap, warnings=current.warnings
         )
         return carried.to_json()
 

@@ -34,8 +34,10 @@ def migrate(database: Path) -> None:
     """Bring the database to the schema of the installed Flower."""
     with liveness.long_step("migration"):
         if damage := _try_migration(database):
-            kept = _set_aside(database)
-            sys.stderr.write(f"WARNING cannot open {database}: {damage}; moved it to {kept}, and starting a new one\n")
+            retained = _set_aside(database)
+            sys.stderr.write(
+                f"WARNING cannot open {database}: {damage}; moved it to {retained}, and starting a new one\n"
+            )
             _migrate_atomically(database)
 
 
@@ -74,10 +76,10 @@ def _migrate_atomically(database: Path) -> None:
 
 def _set_aside(database: Path) -> Path:
     """Move the database with its write-ahead log, in place of an earlier damaged one."""
-    kept = database.with_name(database.name + DAMAGED_SUFFIX)
+    retained = database.with_name(database.name + DAMAGED_SUFFIX)
     for suffix in ("-wal", "-shm", ""):
-        target = Path(f"{kept}{suffix}")
+        target = Path(f"{retained}{suffix}")
         target.unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):
             Path(f"{database}{suffix}").replace(target)
-    return kept
+    return retained

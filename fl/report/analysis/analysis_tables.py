@@ -448,8 +448,8 @@ def _generic(name: str, rows: Sequence[Row]) -> console.Table:
 
 
 def _without_empty_columns(name: str, headings: Sequence[str], cells: Sequence[Sequence[str]]) -> console.Table:
-    kept = [i for i in range(len(headings)) if not i or any(row[i] for row in cells)]
-    return console.Table(headings, cells, name=name, text_columns=frozenset({0})).select(kept)
+    included = [i for i in range(len(headings)) if not i or any(row[i] for row in cells)]
+    return console.Table(headings, cells, name=name, text_columns=frozenset({0})).select(included)
 
 
 def _count(value: float | None) -> str:

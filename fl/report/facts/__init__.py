@@ -194,7 +194,7 @@ class Attempt:
     Attributes:
         number: From 1.
         online: Number of sites online.
-        cohort: Number of participating sites, including those whose update was kept from an earlier attempt.
+        cohort: Number of participating sites, including those whose update was retained from an earlier attempt.
         wanted: Number of replies after which the attempt closes early.
         quorum: The attempt is abandoned if it has fewer replies at the deadline.
         deadline_s: Maximum duration.

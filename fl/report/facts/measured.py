@@ -15,8 +15,8 @@ def measured(state: RoundState, answers: Sequence[Answer]) -> dict[Place, Measur
     """Return a round's metrics by source, with their range over the sites."""
     found: dict[Place, Measured] = {}
     if state.committed and state.closed:
-        kept = [state.landed[site].metrics for site in state.closed.survivors if site in state.landed]
-        lowest, highest = _spread(kept)
+        of_survivors = [state.landed[site].metrics for site in state.closed.survivors if site in state.landed]
+        lowest, highest = _spread(of_survivors)
         found["training"] = Measured(
             num_examples=state.committed.num_examples,
             sites=len(state.closed.survivors),

@@ -168,9 +168,9 @@ def lines(
         y_units: As ``units`` of ``bars``.
     """
     stride = -(-len(columns) // MAX_POINTS)
-    kept = sorted({*range(0, len(columns), stride), len(columns) - 1}) if stride > 1 else list(range(len(columns)))
-    columns = [columns[i] for i in kept]
-    series = [_select_columns(curve, kept) for curve in series]
+    included = sorted({*range(0, len(columns), stride), len(columns) - 1}) if stride > 1 else list(range(len(columns)))
+    columns = [columns[i] for i in included]
+    series = [_select_columns(curve, included) for curve in series]
     low, high = limits or _range(series)
     unit = max((unit for unit in y_units if unit <= high), default=min(y_units))
     step = unit * tick_step((high - low) / unit)

@@ -37,16 +37,18 @@ class ExampleEncoder:
         encode = functools.partial(self._encode_whole, example, tools)
         tokens, is_target = encode(parts)
         self.truncation.add_text(len(tokens), self.max_tokens)
-        kept = slice(None)
+        included = slice(None)
         if self.cuts_middle and len(tokens) > self.max_tokens:
             lengths = [len(self._tokens(part)) for part in parts]
             tokens, is_target = shorten(parts, lengths, encode, self.max_tokens)
             if any(is_target[: self.max_tokens]):
-                kept = slice(self.max_tokens)
+                included = slice(self.max_tokens)
             else:  # no answer would remain, so the start has to go after all
                 self.truncation.lost_starts += 1
         bos_token = self.tokenizer.bos_token_id
-        inputs_T, targets_T = lora.truncate_conversation(tokens[kept], is_target[kept], self.max_tokens, bos_token)
+        inputs_T, targets_T = lora.truncate_conversation(
+            tokens[included], is_target[included], self.max_tokens, bos_token
+        )
         if parts or not isinstance(example, str):
             self.truncation.add_answers(is_target, int((targets_T != lora.IGNORE_INDEX).sum()))
         return inputs_T, targets_T

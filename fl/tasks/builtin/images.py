@@ -510,10 +510,12 @@ class Images(Task):
         require("torch", "PIL")
         files = [found.files[index] for index in checked]
         dicom.check_installed(files)
-        kept = [pattern[1:] for pattern in self.exclude or () if pattern.startswith("!")]
+        exceptions = [pattern[1:] for pattern in self.exclude or () if pattern.startswith("!")]
         suspects = [] if self.exclude == () else checked.tolist()
-        if kept:
-            suspects = [index for index in suspects if not folders.is_excluded(found.names[index].split("/"), kept)]
+        if exceptions:
+            suspects = [
+                index for index in suspects if not folders.is_excluded(found.names[index].split("/"), exceptions)
+            ]
         if checks.check_names(
             [found.names[index] for index in suspects], found.labels[suspects].tolist(), self._classes()
         ):

@@ -245,10 +245,10 @@ def truncate_conversation(
     first = [*is_target, True].index(True)
     start = int(first > 0 and sequence[0] == bos_token)
     context = max(max_tokens // 2, max_tokens - (len(sequence) - first))
-    kept = [*range(start), *range(max(start, first - context + start), len(sequence))][:max_tokens]
+    included = [*range(start), *range(max(start, first - context + start), len(sequence))][:max_tokens]
     tokens_T, targets_T = torch.full((2, max_tokens), IGNORE_INDEX, dtype=torch.int32)
-    tokens_T[: len(kept)] = torch.tensor([sequence[at] for at in kept])
-    targets_T[: len(kept)] = torch.tensor([sequence[at] if is_target[at] else IGNORE_INDEX for at in kept])
+    tokens_T[: len(included)] = torch.tensor([sequence[at] for at in included])
+    targets_T[: len(included)] = torch.tensor([sequence[at] if is_target[at] else IGNORE_INDEX for at in included])
     return tokens_T, targets_T
 
 

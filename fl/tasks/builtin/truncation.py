@@ -45,16 +45,16 @@ class Truncation:
             self.lost_tokens += length - max_tokens
             self.longest = max(self.longest, length)
 
-    def add_answers(self, is_target: Sequence[bool], kept_targets: int) -> None:
-        """Count a row's answers, of which the first ``kept_targets`` tokens remain."""
+    def add_answers(self, is_target: Sequence[bool], included_targets: int) -> None:
+        """Count a row's answers, of which the first ``included_targets`` tokens remain."""
         lengths = [len(list(tokens)) for is_answer, tokens in itertools.groupby(is_target) if is_answer]
-        if kept_targets < sum(lengths):
+        if included_targets < sum(lengths):
             self.cut_answers += 1
-            self.lost_answers += kept_targets <= sum(lengths[:-1])
+            self.lost_answers += included_targets <= sum(lengths[:-1])
 
-    def warn_of_texts(self, path: Path, kept_tokens: int) -> None:
+    def warn_of_texts(self, path: Path, included_tokens: int) -> None:
         """Warn if texts without a prompt have lost much."""
-        if self.lost_tokens > TOKEN_SHARE * (kept_tokens + self.lost_tokens) or self.cut_rows > self.rows / 2:
+        if self.lost_tokens > TOKEN_SHARE * (included_tokens + self.lost_tokens) or self.cut_rows > self.rows / 2:
             self._warn(path, 'raise it, or accept this with task.truncate = "ends"')
 
     def check_prompts(self, path: Path, rule: str | None) -> None:

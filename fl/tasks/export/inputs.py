@@ -1,6 +1,6 @@
 """Infers a model's inputs from one example, and draws the synthetic batches on which an export is verified.
 
-The example's values are never kept, because the exported file stores some of these batches.
+The example's values are never included, because the exported file stores some of these batches.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class Keeper(Protocol):
     ) -> nn.Module: ...
 
 
-_serving: contextvars.ContextVar[Keeper | None] = contextvars.ContextVar("kept run", default=None)
+_serving: contextvars.ContextVar[Keeper | None] = contextvars.ContextVar("loaded run", default=None)
 
 
 @contextlib.contextmanager
@@ -53,13 +53,13 @@ def using(run: Keeper | None) -> Iterator[None]:
 
 
 def run_of(task: Any) -> Keeper | None:
-    """Return what is kept for a task. A fork gets nothing, because it would share the offsets of open files."""
+    """Return what is loaded for a task. A fork gets nothing, because it would share the offsets of open files."""
     run = _serving.get()
     return run if run and run.task is task and run.pid == os.getpid() else None
 
 
 def read(task: Any, site: Site, name: Hashable | None, reader: Callable[[], T]) -> T:
-    """Return ``reader()``, or its earlier result under the same name. A result without a name is not kept."""
+    """Return ``reader()``, or its earlier result under the same name. A result without a name does not stay loaded."""
     run = run_of(task)
     with timed("loading"):
         return run.read(site, name, reader) if run else reader()
@@ -73,7 +73,7 @@ def before_training(task: Any) -> None:
 
 @contextlib.contextmanager
 def working(task: Any, part: Part) -> Iterator[None]:
-    """Time one training or evaluation, and lend it the kept model, which is reset afterwards."""
+    """Time one training or evaluation, and lend it the loaded model, which is reset afterwards."""
     run = run_of(task)
     with timed(part), run.lending_model() if run else contextlib.nullcontext():
         yield

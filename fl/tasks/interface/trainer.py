@@ -125,7 +125,7 @@ class Trainer(abc.ABC):
         return contextlib.nullcontext()
 
     def restart(self) -> None:  # noqa: B027  # most trainers keep nothing
-        """End any process that is kept between requests, because the next training must not depend on earlier ones."""
+        """End any loaded process, because the next training must not depend on earlier ones."""
 
     def stated_count(self, site: Site) -> int | None:
         """Return the number of training examples; ``None`` if the worker can count ``Task.train_data``."""

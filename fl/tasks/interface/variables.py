@@ -108,5 +108,5 @@ def _as_array(value: Any) -> F32:
 
 
 def _clip(array: F32, limit: float | None) -> F32:
-    """Clip the finite elements. The others are kept, so that the update of a diverged site is still rejected."""
+    """Clip the finite elements. The others are unchanged, so that the update of a diverged site is still rejected."""
     return array if limit is None else np.where(np.isfinite(array), np.clip(array, -limit, limit), array)

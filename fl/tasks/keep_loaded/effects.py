@@ -26,7 +26,7 @@ class Effects:
     threads: int = 0
     """The argument of ``torch.set_num_threads``, if the call has changed their number."""
     uses_request: bool = False
-    """Whether the call has read one of ``PER_REQUEST``, so that its result must not be kept."""
+    """Whether the call has read one of ``PER_REQUEST``, so that its result must not stay loaded."""
 
     def repeat(self) -> None:
         """Apply the effects to the current request."""
@@ -67,7 +67,7 @@ def recorded() -> Iterator[Effects]:
 
 @contextlib.contextmanager
 def _watching_sites(effects: Effects) -> Iterator[None]:
-    """Watch the class, because a task can also reach a site through ``current_site`` or an object that it has kept."""
+    """Watch the class, because a task can also reach a site through ``current_site`` or an object that it holds."""
     slots = {name: vars(Site)[name] for name in PER_REQUEST}
 
     def watched(name: str) -> property:

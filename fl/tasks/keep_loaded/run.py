@@ -80,7 +80,7 @@ _latest: list[LoadedRun] = []
 
 
 def for_request(key: object, create: Callable[[], Task]) -> LoadedRun:
-    """Return what the process has kept under this key. If it may not stay, the result serves only this request."""
+    """Return what the process has loaded under this key. If it may not stay, the result serves only this request."""
     may_stay = task_process.current().may_stay
     if may_stay and _latest and _latest[0].key == key and _latest[0].pid == os.getpid():
         run = _latest.pop()
@@ -124,7 +124,7 @@ class LoadedRun:
         """The libraries that ``train_data`` is known to resample with."""
 
     def renew_if_stale(self, create: Callable[[], Task]) -> None:
-        """Start again with a new task if the site's files have changed, or what is kept cannot be trusted."""
+        """Start again with a new task if the site's files have changed, or what is loaded cannot be trusted."""
         if self._files and (path := self._files.changed()):
             log.info("reading the data again, because %s has changed", path)
             self._report(CHANGING_FILES, after=REPEATS, detail=path)
@@ -305,7 +305,7 @@ class LoadedRun:
 
     @contextlib.contextmanager
     def lending_model(self) -> Iterator[None]:
-        """Let the first call of ``model`` in the block have the kept model."""
+        """Let the first call of ``model`` in the block have the loaded model."""
         if self._is_lending or not self.may_stay:
             yield
             return

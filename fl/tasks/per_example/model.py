@@ -46,7 +46,7 @@ def prepared(
     with deterministic(seed, device, training.cpu_threads):
         with memory.explain_out_of_memory(device):
             model = parameters.load_model(task, arrays)
-            if list(model.buffers()):  # the check then runs the model, and a kept one may still be on its GPU
+            if list(model.buffers()):  # the check then runs the model, and a loaded one may still be on its GPU
                 model.cpu()
             check_model(task, model, dataset)
         device = supported_device(model, device)

@@ -39,7 +39,7 @@ class LocalTraining:
             keep: The tensors to copy; ``None`` for all that are not frozen.
             hooks: Hooks in the training loop.
         """
-        kept = _Snapshot(self.task, keep)
+        snapshot = _Snapshot(self.task, keep)
         result = loop.train(
             self.task,
             self.arrays,
@@ -47,12 +47,12 @@ class LocalTraining:
             self.training,
             seed=self.seed,
             effort=self.effort,
-            hooks=(*hooks, kept),
+            hooks=(*hooks, snapshot),
             local=start,
         )
         if self.on_result:
             self.on_result(result)
-        return result, kept.arrays
+        return result, snapshot.arrays
 
     def for_personalised_model(self) -> LocalTraining:
         """Return a copy with the hyperparameters of ``[personalisation]``, and without FedProx's term."""

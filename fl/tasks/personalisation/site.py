@@ -1,6 +1,6 @@
 """A site's part of a personalised run: train with its local tensors, then build, store and evaluate its own model.
 
-Local tensors are kept in the site's state, so they advance only when the site's update is aggregated. The final
+Local tensors are stored in the site's state, so they advance only when the site's update is aggregated. The final
 personalised model is a result in that state. It has all trained tensors, and ``load_model`` loads it like any model.
 """
 

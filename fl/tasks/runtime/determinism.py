@@ -36,13 +36,13 @@ def deterministic(seed: int, device: torch.device, cpu_threads: int) -> Iterator
 
     on_cpu = device.type == "cpu"
     with one_at_a_time:
-        kept_threads = torch.get_num_threads()
-        kept_python, kept_numpy = random.getstate(), np.random.get_state()
-        kept_strict = torch.are_deterministic_algorithms_enabled()
-        kept_warning = torch.is_deterministic_algorithms_warn_only_enabled()
+        previous_threads = torch.get_num_threads()
+        previous_python, previous_numpy = random.getstate(), np.random.get_state()
+        previous_strict = torch.are_deterministic_algorithms_enabled()
+        previous_warning = torch.is_deterministic_algorithms_warn_only_enabled()
         own_generator = device.type in ("cuda", "xpu")
         training = fedfleet_generators.Training(seed.key, seed % 2**32) if isinstance(seed, SecretSeed) else None
-        kept_training = fedfleet_generators.protect(training)
+        previous_training = fedfleet_generators.protect(training)
         try:
             with torch.random.fork_rng(
                 devices=[getattr(torch, device.type).current_device()] if own_generator else [],
@@ -55,13 +55,13 @@ def deterministic(seed: int, device: torch.device, cpu_threads: int) -> Iterator
                     torch.use_deterministic_algorithms(True, warn_only=True)
                 yield
         finally:
-            fedfleet_generators.protect(kept_training)
-            random.setstate(kept_python)
-            np.random.set_state(kept_numpy)
+            fedfleet_generators.protect(previous_training)
+            random.setstate(previous_python)
+            np.random.set_state(previous_numpy)
             if on_cpu:
-                torch.set_num_threads(kept_threads)
+                torch.set_num_threads(previous_threads)
             if on_cpu and cpu_threads > 1:
-                torch.use_deterministic_algorithms(kept_strict, warn_only=kept_warning)
+                torch.use_deterministic_algorithms(previous_strict, warn_only=previous_warning)
 
 
 def _seed_libraries(seed: int, device: torch.device) -> None:

@@ -1,7 +1,7 @@
 """Keeps the states of a script's ranks in the site's state, as bytes that the site never interprets.
 
 The arrays ``rankN/…`` are one rank's, and every other array goes to all ranks. ``id`` is random, and tells whether a
-kept process already holds this state.
+loaded process already holds this state.
 """
 
 from __future__ import annotations

@@ -88,8 +88,8 @@ def _changed(model: nn.Module, before: dict[str, tuple[tuple[int, ...] | None, b
     changed = [name for name in same_shape if after[name] != before[name] and name not in arrays]
     if not changed:  # a snapshot copies all local tensors
         return []
-    kept = parameters.snapshot(model, local_names(arrays))
-    return [name for name in changed if name not in kept]
+    local = parameters.snapshot(model, local_names(arrays))
+    return [name for name in changed if name not in local]
 
 
 def _warn(message: str) -> None:

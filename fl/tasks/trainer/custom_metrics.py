@@ -1,6 +1,6 @@
 """Calls a task's own ``metrics``, and computes those that are not means over examples on the whole set.
 
-The outputs and targets are kept, up to a limit. A metric is a mean if its value on some joined batches is the weighted
+The outputs and targets are stored up to a limit. A metric is a mean if its value on some joined batches is the weighted
 mean of its values on each. Only the others, such as AUROC or F1, are computed again. If that is impossible, they
 have no value.
 """
@@ -91,7 +91,7 @@ class CustomMetrics:
     def __init__(self, function: Metrics, pooled: Collection[str]) -> None:
         self._function = function
         self._pooled = pooled
-        self._kept: list[Examples] = []
+        self._stored: list[Examples] = []
         self._num_values = 0
         self._error: Exception | None = None
 
@@ -109,8 +109,8 @@ class CustomMetrics:
         """Keep a measured batch. It is copied, because it may be a view of a large or reused tensor."""
         if self._num_values <= MAX_STORED_VALUES:
             self._num_values += sum(math.prod(getattr(leaf, "shape", ())) for leaf in batches.leaves(examples.pair))
-        if self._num_values <= MAX_STORED_VALUES or not self._kept:
-            self._kept.append(Examples(examples.count, copied(examples.pair)))
+        if self._num_values <= MAX_STORED_VALUES or not self._stored:
+            self._stored.append(Examples(examples.count, copied(examples.pair)))
 
     def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> Corrections:
         """Find the metrics that are not means, given the values of all batches, and compute them on the whole set."""
@@ -148,11 +148,11 @@ class CustomMetrics:
 
     def _not_means(self, by_batch: Sequence[Mapping[str, float]], names: Collection[str]) -> set[str]:
         """Probe evenly spaced batches, and those in which a metric is extreme or undefined."""
-        places = set(range(0, len(self._kept), math.ceil(len(self._kept) / NUM_PROBED_BATCHES)))
+        places = set(range(0, len(self._stored), math.ceil(len(self._stored) / NUM_PROBED_BATCHES)))
         for name in names:
-            values = np.array([batch.get(name, math.nan) for batch in by_batch[: len(self._kept)]])
+            values = np.array([batch.get(name, math.nan) for batch in by_batch[: len(self._stored)]])
             places |= {int(values.argmin()), int(np.nan_to_num(values, nan=-math.inf).argmax())}
-        parts = [self._kept[place] for place in sorted(places)]
+        parts = [self._stored[place] for place in sorted(places)]
         joined = _join(parts)
         if joined is None or len(parts) == 1:
             joined = parts[0]
@@ -169,8 +169,8 @@ class CustomMetrics:
     def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
         with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
             if num_batches == 1:
-                return self._values(self._kept[0])[0]
-            if len(self._kept) == num_batches and (whole := _join(self._kept)):
+                return self._values(self._stored[0])[0]
+            if len(self._stored) == num_batches and (whole := _join(self._stored)):
                 return self._values(whole)[0]
         return None
 

@@ -36,13 +36,13 @@ def defines(model: Any, method: str) -> bool:
 def replaced(model: Any, **attributes: Any) -> Iterator[None]:
     """Temporarily set attributes of a ``LightningModule`` and of those inside it."""
     states = [vars(module) for module in model.modules() if derives_from(module, LIGHTNING)]
-    kept = [{name: state[name] for name in attributes if name in state} for state in states]
+    originals = [{name: state[name] for name in attributes if name in state} for state in states]
     for state in states:
         state.update(attributes)
     try:
         yield
     finally:
-        for state, before in zip(states, kept, strict=True):
+        for state, before in zip(states, originals, strict=True):
             for name in attributes:
                 del state[name]
             state.update(before)

@@ -88,17 +88,17 @@ def shared_arrays(task: Task, model: nn.Module, seed: int, local: Collection[str
     adapters.check_head(model)
     assigned = roles(task, model) | dict.fromkeys(local, "local")
     shared = [name for name, role in assigned.items() if role == "shared"]
-    kept = [name for name, role in assigned.items() if role == "local"]
-    arrays = get(model, {*shared, *integer_buffers.shared(task, model, kept)})
-    frozen = _frozen(model, {*shared, *kept})
-    if not (frozen or kept):
+    local_tensors = [name for name, role in assigned.items() if role == "local"]
+    arrays = get(model, {*shared, *integer_buffers.shared(task, model, local_tensors)})
+    frozen = _frozen(model, {*shared, *local_tensors})
+    if not (frozen or local_tensors):
         return arrays
-    if kept:
-        _check_local(model, shared, kept)
+    if local_tensors:
+        _check_local(model, shared, local_tensors)
     if not shared:
         raise TaskError("all of the model is frozen", hint="set requires_grad on at least one parameter", public=True)
     size_bytes = sum({tensor.data_ptr(): tensor.nbytes for tensor in frozen.values()}.values())  # tied ones once
-    markers = [*(LOCAL + name for name in kept), FrozenBase(_digest(frozen), size_bytes, seed).entry]
+    markers = [*(LOCAL + name for name in local_tensors), FrozenBase(_digest(frozen), size_bytes, seed).entry]
     return arrays | {name: np.empty(0, np.float32) for name in markers}
 
 
@@ -186,7 +186,7 @@ def _releasing(arrays: Arrays) -> Iterator[tuple[str, F32]]:
 def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = None) -> nn.Module:
     """Build a task's model on the CPU and load a run's parameters into it.
 
-    During a site's request, a kept model is reused instead. Its parameters may still be on a GPU, so call ``to``.
+    During a site's request, a loaded model is reused instead. Its parameters may still be on a GPU, so call ``to``.
 
     Args:
         task: The task, with the options of that run.

@@ -79,9 +79,9 @@ def run_confined(
     with reading(directory / BUNDLE, JournalError, hint="submit the app again"):
         bundle = (directory / BUNDLE).read_bytes()
     limits = limits or Limits()
-    if (kept := directory / RETAINED_FILES).exists():  # an app could otherwise gain another quota with each crash
-        with writing(kept):
-            quotas.trim(kept, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
+    if (retained := directory / RETAINED_FILES).exists():  # an app could otherwise gain another quota with each crash
+        with writing(retained):
+            quotas.trim(retained, max_bytes=limits.disk_bytes, max_entries=limits.files, max_depth=quotas.MAX_DEPTH + 1)
     readable, service = load_grants(directory), GridService(grid, directory)
     with _directories(directory) as (files, scratch), contextlib.ExitStack() as stack:
         stack.callback(app_copy.remove_sources, bundle, files)  # after the child has ended

@@ -87,16 +87,16 @@ def discard_earlier(run: Path, *, is_complete: bool = False) -> None:
 
 
 def _keep(directory: Path) -> None:
-    (kept := directory.with_name(RETAINED_FILES)).mkdir(exist_ok=True)
-    directory.rename(next(path for number in itertools.count(1) if not (path := kept / str(number)).exists()))
+    (retained := directory.with_name(RETAINED_FILES)).mkdir(exist_ok=True)
+    directory.rename(next(path for number in itertools.count(1) if not (path := retained / str(number)).exists()))
 
 
 def _prune(run: Path, *, is_complete: bool) -> None:
-    for kept in list((run / RETAINED_FILES).glob("*")):
-        with contextlib.suppress(OSError, RecursionError), _opened(kept) as old, _opened(run / FILES) as new:
+    for retained in list((run / RETAINED_FILES).glob("*")):
+        with contextlib.suppress(OSError, RecursionError), _opened(retained) as old, _opened(run / FILES) as new:
             _remove_rewritten(old, new, is_complete=is_complete)
-            kept.rmdir()
-            kept.parent.rmdir()
+            retained.rmdir()
+            retained.parent.rmdir()
 
 
 def _remove_rewritten(earlier: int, current: int, *, is_complete: bool) -> None:

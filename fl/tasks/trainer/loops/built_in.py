@@ -215,7 +215,7 @@ class BuiltInLoop(Loop):
         """
         import torch
 
-        kept = [buffer.clone() for buffer in self._model.buffers()]
+        originals = [buffer.clone() for buffer in self._model.buffers()]
         try:
             with deterministic(0, self._device, self._training.cpu_threads), torch.no_grad():
                 single_batch = next(batches.batches(loaders.head(dataset), 1))
@@ -228,7 +228,7 @@ class BuiltInLoop(Loop):
                 return  # unrelated to the batch size; training will raise it again
         finally:
             with torch.no_grad():
-                for buffer, before in zip(self._model.buffers(), kept, strict=True):
+                for buffer, before in zip(self._model.buffers(), originals, strict=True):
                     buffer.copy_(before)
         if num_examples == 1 or self._training.batch_size == 1:
             cause = "training.batch_size is 1" if num_examples > 1 else "this site has one example"

@@ -44,13 +44,13 @@ class WorkerError(Exception):
         self.detail = detail
 
 
-def detach_descriptors(kept: Collection[int]) -> None:
+def detach_descriptors(excepted: Collection[int]) -> None:
     """Stop sharing file offsets and connections with the parent process.
 
     A readable file is opened again, read-only and at the same offset. Any use of a socket or a pipe then fails. Their
     numbers stay taken, because their Python objects would otherwise read whichever file is opened next.
     """
-    untouched = {0, 1, 2, *kept}
+    untouched = {0, 1, 2, *excepted}
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError, OSError, ValueError):
             untouched.add(stream.fileno())

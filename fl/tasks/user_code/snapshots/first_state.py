@@ -1,4 +1,4 @@
-"""Snapshots that return kept data and a kept model to their first state, and that find a task's own state."""
+"""Snapshots that return loaded data and a loaded model to their first state, and that find a task's own state."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def test_the_model_is_the_weighted_mean_and_each_round_trains_once(tmp_path, siz
     assert training.calls == 2 * 4
     assert sites.asked.count(("site-1", "mask")) == 1 + attempts  # the count comes first
     assert grid.workflow.counters.warnings is None
-    assert not any(node.KEPT in context.state for context in sites.contexts.values())
+    assert not any(node.STORED_TRAINING in context.state for context in sites.contexts.values())
 
 
 @pytest.mark.parametrize("scale", [1e-9, 1e6])
@@ -183,4 +183,6 @@ def test_real_runners_advance_their_state_once_per_round(tmp_path):
         run.sites._answer = answer
         run.crash("mask", 2, rounds=2)
         np.testing.assert_allclose(model(run.start(rounds=2)), 100 + 200, rtol=1e-6)
-        assert not any(node.KEPT.encode() in path.read_bytes() for path in tmp_path.glob("site-*/app-state/*/*"))
+        assert not any(
+            node.STORED_TRAINING.encode() in path.read_bytes() for path in tmp_path.glob("site-*/app-state/*/*")
+        )

@@ -168,10 +168,10 @@ class Contents:
                     continue
                 if not (name in lazy.filled and digests.is_bound(value)):
                     is_in_place = value is built.value
-                    kept = _copied(value) if is_copied or is_in_place else value
+                    stored = _copied(value) if is_copied or is_in_place else value
                     is_plain = records.is_plain(value) and (parts.is_scalar(value) or name not in lazy.filled)
                     facts = built.is_shuffled_in(value), is_plain, is_in_place
-                    state[f"{path}.{name}"] = _Changed(built.origin, kept, *facts)
+                    state[f"{path}.{name}"] = _Changed(built.origin, stored, *facts)
         return state
 
     def continued(self, state: dict[str, Any]) -> dict[str, Any]:

@@ -52,11 +52,11 @@ class Memory:
         roots: Mapping[str, Any],
         *,
         opaque: Mapping[str, Any],
-        kept: Iterable[str] = (),
+        keep_names: Iterable[str] = (),
         rewinds: bool = False,
     ) -> None:
         self._weights = weights
-        self._kept = list(kept)
+        self._keep_names = list(keep_names)
         self._rewinds = rewinds
         self._unlisted: Mapping[str, Any] = {}
         self._records: records.Records | None = None
@@ -75,7 +75,9 @@ class Memory:
         self._roots = roots
         self._opaque = opaque
         named = {f"{_COMMON if self._is_common(it) else 'stepper'} {index}": it for index, it in enumerate(steppers)}
-        self.objects = objects_of(self._weights, {**named, **roots}, opaque, kept=self._kept, rewinds=self._rewinds)
+        self.objects = objects_of(
+            self._weights, {**named, **roots}, opaque, keep_names=self._keep_names, rewinds=self._rewinds
+        )
 
     def add_unlisted(self, roots: Mapping[str, Any]) -> None:
         """Add roots that may reach records."""
@@ -108,7 +110,7 @@ class Memory:
             self._weights,
             {"steppers": tuple(self.steppers), **self._roots, **further},
             self._opaque,
-            kept=self._kept,
+            keep_names=self._keep_names,
             compares=False,
         )
         objects.add_unlisted(self._unlisted, position.streamed())

@@ -177,9 +177,9 @@ class Items(Node):
     A lazy one is filled by its owner, and is not stored if that adds something that only this process has.
     """
 
-    def __init__(self, container: Any, *, is_kept: bool, is_lazy: bool) -> None:
+    def __init__(self, container: Any, *, is_in_keep: bool, is_lazy: bool) -> None:
         self._is_lazy = is_lazy
-        self._is_kept = is_kept
+        self._is_in_keep = is_in_keep
         self._container = container
         self.found = self._read()
 
@@ -193,9 +193,9 @@ class Items(Node):
             is_plain = set(map(type, self.found)) <= _PLAIN_TYPES
             return () if is_plain else [("items", Bulk(self.found, is_ordered=False))]
         if not isinstance(self._container, dict):
-            return named(self.found, is_kept=self._is_kept)
+            return named(self.found, is_in_keep=self._is_in_keep)
         keys = self.found[::2]
-        values = named(self.found[1::2], is_kept=self._is_kept)
+        values = named(self.found[1::2], is_in_keep=self._is_in_keep)
         if len(values) < len(keys):
             return values
         return [
@@ -249,13 +249,13 @@ class Bulk:
         self.is_ordered = is_ordered
 
 
-def named(items: Any, *, is_kept: bool) -> list[tuple[str, Any]]:
+def named(items: Any, *, is_in_keep: bool) -> list[tuple[str, Any]]:
     """Return the items of a sequence by name, or one ``Bulk`` if they are data. Plain values need no name."""
     if set(map(type, items)) <= _PLAIN_TYPES:
         return []
     is_model = parts.is_module(items[0]) or api.is_instance(items[0], "torch.nn", "Parameter")
     is_data = len(items) > MAX_ITEMS or (len(items) > _FEW_ITEMS and _nested_count(items) > MAX_NESTED_ITEMS)
-    if is_data and not (is_model or is_kept):
+    if is_data and not (is_model or is_in_keep):
         return [("items", Bulk(items))]
     return [(f"#{index}", item) for index, item in enumerate(items)]
 
@@ -263,11 +263,11 @@ def named(items: Any, *, is_kept: bool) -> list[tuple[str, Any]]:
 class Array(Node):
     """A tensor with its gradient, or an array. The values of a shared one come from the global model instead."""
 
-    def __init__(self, array: Any, *, is_shared: bool, is_kept: bool, is_copied: bool, compares: bool) -> None:
+    def __init__(self, array: Any, *, is_shared: bool, is_in_keep: bool, is_copied: bool, compares: bool) -> None:
         self.array = array
         self._is_constant = is_shared or not (api.is_tensor(array) or array.flags.writeable)
-        self._is_kept = is_kept
-        self.digest = digests.of_array(array) if compares and not (is_shared or is_kept) else None
+        self._is_in_keep = is_in_keep
+        self.digest = digests.of_array(array) if compares and not (is_shared or is_in_keep) else None
         self._copy = _copy_of(array) if is_copied and not self._is_constant else None
         self._is_leaf = api.is_tensor(array) and array.is_leaf
         self.requires_grad = self._is_leaf and array.requires_grad
@@ -275,13 +275,13 @@ class Array(Node):
 
     def children(self) -> Iterable[tuple[str, Any]]:
         if not api.is_tensor(self.array) and self.array.dtype == object:
-            return named(list(self.array.flat), is_kept=self._is_kept)
+            return named(list(self.array.flat), is_in_keep=self._is_in_keep)
         return [("mesh", self.array.device_mesh)] if api.is_sharded(self.array) else []
 
     def _has_other_values(self, since: Any) -> bool:
         if self._is_constant:
             return False
-        return self._is_kept or not since or not since.digest == self.digest == digests.of_array(self.array)
+        return self._is_in_keep or not since or not since.digest == self.digest == digests.of_array(self.array)
 
     def change(self, since: Any) -> Change:
         change = {}

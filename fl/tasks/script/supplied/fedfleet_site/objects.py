@@ -32,7 +32,7 @@ class Objects:
         roots: By a name that is the same in each process. Earlier roots name the objects that several can reach.
         shared: The arrays of the run's model.
         opaque: Objects whose content does not count, by name.
-        kept: The names of the roots that the script has listed in keep.
+        keep_names: The names of the roots that the script has listed in keep.
         rewinds: Whether to copy what ``rewind`` needs.
         compares: Whether to take the digests that ``changes`` needs.
 
@@ -52,7 +52,7 @@ class Objects:
         *,
         shared: Iterable[Any],
         opaque: Mapping[str, Any],
-        kept: Iterable[str] = (),
+        keep_names: Iterable[str] = (),
         rewinds: bool = False,
         compares: bool = True,
     ) -> None:
@@ -73,7 +73,7 @@ class Objects:
         self._compares = compares
         self.unlisted: set[str] = set()
         self._is_unlisted = False
-        self._walk(roots, kept)
+        self._walk(roots, keep_names)
 
     def add_unlisted(self, roots: Mapping[str, Any], opaque: Mapping[str, Any]) -> None:
         """Add further roots, and further objects whose content does not count."""
@@ -82,11 +82,11 @@ class Objects:
         self._is_unlisted = True
         self._walk(roots, ())
 
-    def _walk(self, roots: Mapping[str, Any], kept: Iterable[str]) -> None:
+    def _walk(self, roots: Mapping[str, Any], keep_names: Iterable[str]) -> None:
         for name, root in roots.items():
             waiting = collections.deque([(name, root, None)])
             while waiting:
-                waiting += self._visit(*waiting.popleft(), is_kept=name in kept)
+                waiting += self._visit(*waiting.popleft(), is_in_keep=name in keep_names)
 
     def changes(self, since: Objects) -> dict[str, Change]:
         """Return, by path, what has changed since some earlier objects of this process were found."""
@@ -131,7 +131,7 @@ class Objects:
         """A library builds its loaders again in a new process, but a loop that has replaced one does not."""
         return Slots(read, table, parts.is_handle if self._is_unlisted else parts.is_infrastructure, lazy)
 
-    def _visit(self, path: str, value: Any, owner: Any, *, is_kept: bool) -> Iterator[Found]:
+    def _visit(self, path: str, value: Any, owner: Any, *, is_in_keep: bool) -> Iterator[Found]:
         """Record an object, and yield its parts."""
         if isinstance(value, Bulk):
             self._bulks[path] = value, digests.of(value.items) if self._compares else 0, self._is_unlisted
@@ -151,35 +151,35 @@ class Objects:
         self.paths[id(value)] = path
         self.values[path] = value
         if parts.is_array(value):
-            if is_kept or type(value).__name__ != "memmap":  # a file, which may be far larger than the memory
-                yield from self._add(path, id(value), self._array(value, is_kept=is_kept), owner)
+            if is_in_keep or type(value).__name__ != "memmap":  # a file, which may be far larger than the memory
+                yield from self._add(path, id(value), self._array(value, is_in_keep=is_in_keep), owner)
         elif id(value) in self._shared:
             return
         elif isinstance(value, parts.CONTAINERS):
             is_lazy = id(value) in self._lazy
             if is_lazy and parts.is_dataset(owner):
                 self.read_into.add(path)
-            yield from self._add(path, id(value), Items(value, is_kept=is_kept, is_lazy=is_lazy), owner)
+            yield from self._add(path, id(value), Items(value, is_in_keep=is_in_keep, is_lazy=is_lazy), owner)
         elif isinstance(value, tuple):
-            yield from ((f"{path}.{name}", item, owner) for name, item in nodes.named(value, is_kept=is_kept))
+            yield from ((f"{path}.{name}", item, owner) for name, item in nodes.named(value, is_in_keep=is_in_keep))
         elif isinstance(value, (types.FunctionType, types.MethodType, functools.partial)):
             yield from self._function(path, value)
         elif isinstance(value, (type, types.ModuleType)):
             yield from self._namespace(path, value)
         else:
-            yield from self._instance(path, value, owner, is_whole=is_whole, is_kept=is_kept)
+            yield from self._instance(path, value, owner, is_whole=is_whole, is_in_keep=is_in_keep)
 
-    def _array(self, array: Any, *, is_kept: bool) -> Array:
+    def _array(self, array: Any, *, is_in_keep: bool) -> Array:
         is_shared = id(array) in self._shared
         size_bytes = array.numel() * array.element_size() if api.is_tensor(array) else array.nbytes
-        is_copied = self._rewinds and (is_kept or size_bytes <= self._bytes_left)
-        if is_copied and not (is_shared or is_kept):
+        is_copied = self._rewinds and (is_in_keep or size_bytes <= self._bytes_left)
+        if is_copied and not (is_shared or is_in_keep):
             self._bytes_left -= size_bytes
-        return Array(array, is_shared=is_shared, is_kept=is_kept, is_copied=is_copied, compares=self._compares)
+        return Array(array, is_shared=is_shared, is_in_keep=is_in_keep, is_copied=is_copied, compares=self._compares)
 
-    def _instance(self, path: str, value: Any, owner: Any, *, is_whole: bool, is_kept: bool) -> Iterator[Found]:
-        may_have_accessors = not is_whole and (is_kept or not parts.is_infrastructure(value))
-        is_own = (is_kept or self._is_unlisted) and parts.shows_its_state(value)
+    def _instance(self, path: str, value: Any, owner: Any, *, is_whole: bool, is_in_keep: bool) -> Iterator[Found]:
+        may_have_accessors = not is_whole and (is_in_keep or not parts.is_infrastructure(value))
+        is_own = (is_in_keep or self._is_unlisted) and parts.shows_its_state(value)
         accessors = parts.accessors_of(value) if may_have_accessors and not is_own else None
         if accessors:
             node: Node = Stateful(accessors, is_copied=self._rewinds, known=self._shared)
@@ -187,7 +187,7 @@ class Objects:
             return
         if is_whole:
             read: Any = parts.slots_of
-        elif self._is_unlisted or is_own or (is_kept and "." in path):  # an entry of keep itself must be known whole
+        elif self._is_unlisted or is_own or (is_in_keep and "." in path):  # an entry of keep itself must be known whole
             read = parts.reader_of(value, owner)
         else:
             read = (parts.has_slots(value, owner) or parts.is_plain_library_object(value)) and parts.slots_of

@@ -25,8 +25,8 @@ def start(
     """Return the epochs of ``rounds``."""
     claim_loop()
     listed = keep if isinstance(keep, (list, tuple)) else [keep]
-    kept = [value for value in listed if value is not None]
-    return _Loop(api.Weights(model), examples, kept, evaluate, _first_epoch(alone), caller)
+    keep_entries = [value for value in listed if value is not None]
+    return _Loop(api.Weights(model), examples, keep_entries, evaluate, _first_epoch(alone), caller)
 
 
 def _first_epoch(alone: Any) -> int:
@@ -81,13 +81,13 @@ class _Loop:
         self,
         weights: api.Weights,
         examples: Any,
-        kept: list[Any],
+        keep_entries: list[Any],
         evaluate: Callable[[], Mapping[str, Any]] | None,
         first_epoch: int,
         caller: types.FrameType,
     ) -> None:
-        self._session = Session(weights, examples, evaluate, has_keep=bool(kept or position.streams))
-        self._kept = kept
+        self._session = Session(weights, examples, evaluate, has_keep=bool(keep_entries or position.streams))
+        self._keep_entries = keep_entries
         self._evaluate = evaluate
         self._first_epoch = first_epoch
         self._variables = _Variables(caller)
@@ -95,16 +95,19 @@ class _Loop:
         self._model_names = [name for name, value in visible.items() if value is weights.model]
         found = optimisers.search(weights)
         self._loaders = found.loaders
-        self._candidates = [it for it in (*kept, *visible.values()) if optimisers.needs_trial(it)]
-        listed = {f"keep {index}": value for index, value in enumerate(kept)}
+        self._candidates = [it for it in (*keep_entries, *visible.values()) if optimisers.needs_trial(it)]
+        listed = {f"keep {index}": value for index, value in enumerate(keep_entries)}
         self._roots = {**listed, "variables": self._variables}
         for name, value in sorted(visible.items()):
             if parts.is_module(value) or issubclass(type(value), collections.abc.Iterator):
                 self._roots[f"variable {name}"] = value
-        steppers = [*found.steppers, *(it for it in kept if api.is_keras(it) and hasattr(it, "apply_gradients"))]
-        self._memory = memory.Memory(weights, steppers, self._roots, opaque={}, kept=listed, rewinds=True)
+        steppers = [
+            *found.steppers,
+            *(it for it in keep_entries if api.is_keras(it) and hasattr(it, "apply_gradients")),
+        ]
+        self._memory = memory.Memory(weights, steppers, self._roots, opaque={}, keep_names=listed, rewinds=True)
         objects = self._memory.objects
-        for value in kept:
+        for value in keep_entries:
             if objects.paths.get(id(value)) not in objects.nodes and value is not weights.model:
                 raise api.UsageError("keep", type(value).__name__)
         self._is_untrained = True
@@ -151,7 +154,7 @@ class _Loop:
                 built = [it for it in self._variables.state_dict().values() if parts.is_stepper(it)]
                 session.evaluate(order, [*self._memory.steppers, *built], self._roots, {}, self._evaluate)
                 continue
-            unkept = self._unkept(order)
+            not_in_keep = self._not_in_keep(order)
             unfollowed = followers.follow(
                 self._followers, self._memory.objects, session.weights, order.header["findings"]
             )
@@ -165,7 +168,7 @@ class _Loop:
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)
-            self._finish(order, unkept)
+            self._finish(order, not_in_keep)
 
     def _find_copies(self, blank: set[str]) -> None:
         """Find the followers after a round, and all else that is no state of the loop's own."""
@@ -202,13 +205,13 @@ class _Loop:
             is_stored = order.state and not upgrade.is_needed(order.state)
             self._trial.past = memory.progress_of(order.state)["trial"] if is_stored else None
         if upgrade.is_needed(order.state):
-            self._first_epoch = upgrade.restore_loop(order.state, self._session.weights, self._kept)
+            self._first_epoch = upgrade.restore_loop(order.state, self._session.weights, self._keep_entries)
         elif order.state:
             self._first_epoch = memory.progress_of(order.state)["first_epoch"]
             stored = self._memory.load(order.state, is_within_pass=bool(position.streams), data=order.header["data"])
             self._followers = stored
 
-    def _unkept(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
+    def _not_in_keep(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
         """Return the optimisers and schedulers whose steps would be lost, each with its progress."""
         self._trainings += 1
         steppers = self._memory.steps.optimisers()
@@ -222,8 +225,8 @@ class _Loop:
             steppers = [stepper for stepper in steppers if id(stepper) not in stored]
         return [(weakref.ref(it), optimisers.progress_of(it)) for it in steppers if not api.is_keras(it)]
 
-    def _finish(self, order: Order, unkept: list[tuple[weakref.ref[Any], object]]) -> None:
-        steppers = [(reference(), progress) for reference, progress in unkept]
+    def _finish(self, order: Order, not_in_keep: list[tuple[weakref.ref[Any], object]]) -> None:
+        steppers = [(reference(), progress) for reference, progress in not_in_keep]
         facts = {"lacks_keep": any(it is not None and optimisers.progress_of(it) != before for it, before in steppers)}
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):

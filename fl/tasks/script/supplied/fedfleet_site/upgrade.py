@@ -20,11 +20,11 @@ def is_needed(state: Mapping[str, api.Block]) -> bool:
     return _STRUCTURE in state
 
 
-def restore_loop(state: Mapping[str, api.Block], weights: api.Weights, kept: list[Any]) -> int:
+def restore_loop(state: Mapping[str, api.Block], weights: api.Weights, keep_entries: list[Any]) -> int:
     """Restore the objects of a plain loop, and return its first epoch."""
-    first_epoch, counters, kept_states = _decode(state, resources.torch_device(weights))
-    for value, kept_state in zip(kept, kept_states):
-        _Originals(value).restore(kept_state)
+    first_epoch, counters, stored_states = _decode(state, resources.torch_device(weights))
+    for value, stored_state in zip(keep_entries, stored_states):
+        _Originals(value).restore(stored_state)
     for name, counter in models.counters(weights).items():
         counter.copy_(counters.get(name, counter))
     return int(first_epoch)
@@ -61,8 +61,8 @@ def restore_fit(order: Any, adapter: Any) -> None:
 
 def _restore_lightning(order: Any, adapter: Any) -> None:
     restore_loop(order.state, adapter.weights, [])
-    (kept,) = _decode(order.state, resources.torch_device(adapter.weights))[2]
-    saved = {name: _without_indices(value) for name, value in kept[1].items()}
+    (stored,) = _decode(order.state, resources.torch_device(adapter.weights))[2]
+    saved = {name: _without_indices(value) for name, value in stored[1].items()}
     for part, state in zip([*adapter.steppers(), adapter.trainer.precision_plugin], saved["parts"]):
         part.load_state_dict(state)
     for name, counter in adapter.counters():
@@ -110,9 +110,9 @@ def _setter(value: Any) -> Callable[[Any], Any] | None:
 class _Originals:
     """The objects that an entry of keep contains when the loop starts. A state refers to them by their index."""
 
-    def __init__(self, kept: Any) -> None:
+    def __init__(self, entry: Any) -> None:
         self._objects: dict[int, Any] = {}
-        self._add(kept)
+        self._add(entry)
         self._listed = list(self._objects.values())
 
     def _add(self, value: Any) -> None:
