@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from edge.home import Home
 from fl.errors import ConfigError, RefusedError
 from fl.system.files.file_errors import reading
-from fl.system.formatting import format_utc
+from fl.system.text import format_utc
 
 
 def credentials(home: Home) -> grpc.ChannelCredentials:

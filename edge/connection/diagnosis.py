@@ -23,7 +23,7 @@ from edge.connection import dial
 from edge.site_file import SiteFile, split_address
 from fl.link.identity import GATEWAY_NAME
 from fl.secagg.encoding import printable
-from fl.system.formatting import format_utc, one_line
+from fl.system.text import format_utc, one_line
 
 PROBE_S = 4.0
 CENTRE_CA = "fedfleet transport authority"

@@ -15,7 +15,7 @@ from fl.errors import RefusedError, UnreachableError
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.certificates import private_pem
 from fl.link.token import JoinToken
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 REFUSAL_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 

@@ -13,7 +13,7 @@ from edge.home import Home
 from edge.site_file import SiteFile
 from fl.errors import FLError
 from fl.system.files import write_atomic
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 _PROCESS = "process"
 

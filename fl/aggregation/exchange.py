@@ -30,7 +30,7 @@ from fl.runfile import RoundConfig
 from fl.runfile.timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
 from fl.runfile.timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
 from fl.system.files import disk
-from fl.system.formatting import format_utc
+from fl.system.text import format_utc
 from fl.tasks.data.fingerprints import STABLE, UNCHECKED, UNCHECKED_CONTENT
 
 T = TypeVar("T")

@@ -25,7 +25,7 @@ from fl.flower.grid.gateway_client import GatewayClient
 from fl.flower.wire.messages import reason_of
 from fl.journal.event_log import Journal
 from fl.protocol.approval import PROBE_MESSAGE_TYPE, is_pending, probe_interval_s
-from fl.system.formatting import format_utc
+from fl.system.text import format_utc
 
 WINDOW_POLL_S = 2.0
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from fl.errors import StorageError
 from fl.system.files import write_atomic
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 FILE = "reconnecting.json"
 

@@ -28,7 +28,7 @@ from fl.link.address import ADDRESS as ADDRESS
 from fl.link.address import check_address as check_address
 from fl.link.identity import Subject, certificate_fingerprint, certificate_subject, spki
 from fl.link.link_pb2 import JoinToken as Message
-from fl.system.formatting import format_utc
+from fl.system.text import format_utc
 
 PREFIX = "fl1."
 CHECK_BYTES = 4

@@ -12,7 +12,7 @@ from email.message import EmailMessage
 from email.utils import format_datetime
 
 from fl.notify.settings import EmailConfig
-from fl.system import formatting
+from fl.system.text import one_line as collapsed
 
 MAX_LINE_LENGTH = 500
 MAX_LISTED = 50
@@ -58,7 +58,7 @@ class Receipt:
 
 def one_line(text: str) -> str:
     """Reduce untrusted text to one printable line of bounded length, safe for headers, e-mails and terminals."""
-    line = formatting.one_line(text, unprintable=" ")
+    line = collapsed(text, unprintable=" ")
     return line if len(line) <= MAX_LINE_LENGTH else f"{line[: MAX_LINE_LENGTH - 1]}…"
 
 

@@ -14,8 +14,8 @@ from fl.system.error_details import (
     OnnxRuntimeFailure,
     with_detail,
 )
-from fl.system.formatting import one_line
 from fl.system.installation.extras import require
+from fl.system.text import one_line
 
 Arrays = dict[str, npt.NDArray[Any]]
 

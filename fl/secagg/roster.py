@@ -25,7 +25,7 @@ from fl.secagg.errors import (
     SignatureError,
 )
 from fl.secagg.identity import Identity, fingerprint
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 FORMAT = "fl-roster/v1"
 LABEL = "roster"

@@ -20,8 +20,8 @@ from fl import console
 from fl.data.access import is_inside
 from fl.errors import TaskError
 from fl.system.files import write_atomic
-from fl.system.formatting import one_line
 from fl.system.installation.extras import require
+from fl.system.text import one_line
 from fl.tasks import registry
 from fl.tasks.interface.site import Site
 from fl.tasks.weights import sent_base

@@ -40,7 +40,7 @@ from fl.protocol.operations import OUTPUT_CONTROL, WITHHELD_SUBGROUPS
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
-from fl.system.formatting import join_names, one_line
+from fl.system.text import join_names, one_line
 from fl.tasks import registry
 from fl.workflows.analytics import Analytics, Participation
 from fl.workflows.fixed_cohort import FixedCohortRunner

@@ -44,8 +44,7 @@ from fl.protocol.operations import DescribeModel, Initialise, Operation, SendIde
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 from fl.tasks.weights import sent_base
 from fl.tasks.weights.frozen import FrozenBase, base_of, local_names
 from fl.tasks.weights.outline import Outline, without_digest

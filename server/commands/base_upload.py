@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import console
 from fl.config.names import printable
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 if TYPE_CHECKING:
     from server.client import Client

@@ -17,7 +17,7 @@ from fl.config.task_specs import ANALYSES
 from fl.predict import compatibility
 from fl.predict.manifest import Manifest
 from fl.runfile import options
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from fl.tasks import registry
 from fl.workflows import standardisation
 from server.gates import plan

@@ -26,8 +26,7 @@ from fl.secagg.errors import RosterError, RosterRollbackError
 from fl.secagg.roster import CLOCK_TOLERANCE_S, Entry, Roster, iso, parse_roster, read_roster, sign_roster
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, read_identity, read_public_key, write_private_key
 from fl.system.files import Lock, write_atomic
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 
 AUTHORITY_KEY, DRAFT, MIN_VERSION = "authority.key", "draft.roster", "min-version"
 DAY_S = 86_400

@@ -20,7 +20,7 @@ from fl.journal import reconnecting
 from fl.journal.app_run import AppRun
 from fl.runfile import RoundConfig
 from fl.system.files import write_atomic
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from server.home import Home
 from server.scheduler import space
 from server.scheduler.submissions import Submissions

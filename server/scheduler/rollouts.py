@@ -21,8 +21,7 @@ from collections.abc import Callable
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 from server.home import Home
 from server.store import Store, releases
 from server.store.audit import Actor

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from fl.link.report import ROUTE_REFUSED, SiteReport, from_json
 from fl.protocol.handshake import REVISION
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from server.store.tables import Site
 
 

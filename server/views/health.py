@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session, aliased
 
 from fl.report.condition import headline
 from fl.report.formatting import count, plural
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from server import hangs
 from server.home import Home
 from server.registry.roster import SIGN_COMMAND, Rosters, describe_unsigned

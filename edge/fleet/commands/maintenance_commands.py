@@ -14,8 +14,7 @@ from fl import console
 from fl.commands.options import AsJson
 from fl.commands.output import print_rows
 from fl.errors import InputError, SitesError, UnreachableError
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 
 if TYPE_CHECKING:
     from edge.fleet.commands.session import Session

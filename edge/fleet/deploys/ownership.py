@@ -16,7 +16,7 @@ from edge.fleet.facts.release import HelmRelease, InstalledParts
 from edge.fleet.facts.system import FileOf
 from edge.fleet.operations.command import FactError, read_fact
 from edge.fleet.operations.k3s import APPLIED
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 PREFERRED_LAUNCH_CONFIGURATIONS = ("/etc/microk8s.yaml", "/root/snap/microk8s/common/.microk8s.yaml")
 """MicroK8s reads the first launch configuration that exists, and these precede the fleet's (snap/hooks/install)."""

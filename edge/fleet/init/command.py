@@ -29,9 +29,9 @@ from fl.errors import ConfigError, InputError, ProcessError, UnreachableError
 from fl.policy.templates import PRESETS
 from fl.protocol.study import check_dataset_name
 from fl.system.files import check_exists, storage_error, write_atomic
-from fl.system.formatting import join_names
 from fl.system.installation import installing
 from fl.system.processes import supervision
+from fl.system.text import join_names
 
 SIGNING_KEY = "keys/bundle"
 FILES = ("fleet.yaml", "bundle.yaml", "policy.toml", "smoke.toml", "known_hosts", "allowed_signers")

@@ -22,8 +22,7 @@ from edge.fleet.init.host_list import Entry
 from edge.fleet.init.openssh import Contact
 from fl import console
 from fl.errors import ConfigError, InputError, ProcessError, SitesError, UnreachableError
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 
 PARALLEL = 50
 PARALLEL_AT_ONE_SSHD = 8

@@ -20,7 +20,7 @@ from edge.fleet.desired_state import DesiredState
 from edge.fleet.rollout.state import UNTOUCHED, RolloutState, Store, WaveState, now
 from fl.config import share_or_count, time_windows
 from fl.errors import UnreachableError
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 POLL_S = 5.0
 """Polling interval for rounds and health checks. A short soak time shortens it."""

@@ -22,7 +22,7 @@ from fl.policy.loader import Policy
 from fl.policy.signatures import PINNED
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.identity import Identity
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 if TYPE_CHECKING:
     from edge.owner.approvals.people_counts import People

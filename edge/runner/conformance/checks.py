@@ -19,7 +19,7 @@ from edge.status import conformance
 from edge.status.conformance import TRY_WHEN_IDLE
 from edge.status.selftest import Check
 from fl.errors import FLError, RefusedError
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 OVERRUN_S = 5.0
 """How long after the deadline a task is cancelled, so that the executor's more exact timeouts come first."""

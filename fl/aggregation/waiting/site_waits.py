@@ -56,8 +56,7 @@ from fl.protocol.port import (
 from fl.protocol.revocation import ReportsRevocations
 from fl.runfile import RoundConfig
 from fl.runfile.timeouts import OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S, Timeouts
-from fl.system.formatting import format_utc
-from fl.system.text import counted
+from fl.system.text import counted, format_utc
 
 log = logging.getLogger(__name__)
 

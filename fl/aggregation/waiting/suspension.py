@@ -22,7 +22,7 @@ from fl.journal.state import RunState
 from fl.protocol import pod_room
 from fl.protocol.approval import is_pending
 from fl.system.files import write_atomic
-from fl.system.formatting import format_utc
+from fl.system.text import format_utc
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,7 @@ from fl.analyses.errors import TermError
 from fl.analyses.steps import Fit, Total
 from fl.arrays import F64, I64
 from fl.errors import RunError
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 MAX_EVALUATIONS = 40
 """The limit on sums for one optimum, including halved steps."""

@@ -17,7 +17,7 @@ from flwr.app import ArrayRecord, Message, RecordDict
 from fl.flower.wire.messages import FAILURES, reason_of
 from fl.metrics import main_metric
 from fl.protocol.port import Failure
-from fl.system import formatting
+from fl.system.text import one_line as collapsed
 
 MAX_METRICS = 64
 """Metric names that are recorded per run for each site, and for each kind of aggregated metrics."""
@@ -123,7 +123,7 @@ def main_names(names: Collection[str]) -> list[str]:
 
 def one_line(text: str) -> str:
     """Return text as one bounded line without control characters."""
-    return formatting.one_line(text[: 8 * MAX_REASON_LENGTH], MAX_REASON_LENGTH, unprintable="?")
+    return collapsed(text[: 8 * MAX_REASON_LENGTH], MAX_REASON_LENGTH, unprintable="?")
 
 
 def _flatten(items: Iterable[tuple[str, object]]) -> Iterator[tuple[str, float | None]]:

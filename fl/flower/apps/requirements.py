@@ -24,7 +24,7 @@ from fl.flower.apps.unmet_requirements import SITE_FIX as SITE_FIX
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 STRAGGLER_TIMEOUT_S = 10.0
 """How long the other sites are awaited once one site can run the app, because their reports only add warnings."""

@@ -8,8 +8,7 @@ from fl.errors import RunError
 from fl.flower.apps import environment
 from fl.flower.apps.environment import Declaration
 from fl.protocol.requirements import Report
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 
 MAX_NAMES = 8
 MAX_WARNINGS = 20

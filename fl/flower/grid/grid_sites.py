@@ -44,7 +44,7 @@ from fl.protocol.port import Failure, Phase, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.secagg.vector_file import VectorFile
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 from fl.tasks.registry.comparison import with_overrides
 
 MESSAGE_TYPE: Mapping[Phase, str] = {

@@ -16,7 +16,7 @@ from fl.flower.apps.grid import POLL_S
 from fl.flower.grid.direct_grid import DirectGrid
 from fl.flower.secagg.wire import RECORD, VECTOR
 from fl.secagg.vectors import Pieces
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 log = logging.getLogger(__name__)
 

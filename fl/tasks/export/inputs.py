@@ -19,7 +19,7 @@ from fl import seeding
 from fl.errors import TaskError
 from fl.predict.manifest import Input
 from fl.predict.schema import SCALAR_KINDS
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 from fl.tasks.data.loading.structure import DictBatch, Leading, call_model, target_key
 from fl.tasks.export.export_file import GraphInputs
 from fl.tasks.export.onnx_graph import arguments

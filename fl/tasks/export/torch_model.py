@@ -28,7 +28,7 @@ from fl.system.error_details import (
     OnnxRuntimeFailure,
     detail_of,
 )
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 from fl.tasks.base import Task
 from fl.tasks.data import batches
 from fl.tasks.data.loading.dtypes import Converter

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from fl.tasks.base import Task
 from fl.tasks.interface.trainer import Work
 from fl.tasks.trainer import integer_buffers, parameters, unsent_tensors

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import Literal
 
 from fl.errors import TaskError
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 Role = Literal["shared", "frozen", "local"]
 """See ``fl.tasks.Task.role``."""

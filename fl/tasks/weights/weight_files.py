@@ -20,8 +20,8 @@ from fl.config.names import printable
 from fl.errors import ConfigError, JournalError, StorageError
 from fl.system.files.digests import file_digest
 from fl.system.files.file_errors import reading
-from fl.system.formatting import join_names
 from fl.system.installation import extras
+from fl.system.text import join_names
 from fl.tasks.weights import integer_header, user_cache
 
 if TYPE_CHECKING:

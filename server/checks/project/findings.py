@@ -21,7 +21,7 @@ from fl.projects import imports, limits, manifest, script
 from fl.projects.imports import Need
 from fl.projects.limits import RESERVED_MODULES
 from fl.projects.modules import Modules
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 MAX_NAMES = 20
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import fl
 from fl.projects import plugins
 from fl.projects.manifest import SOURCE_DIRECTORY
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 from server.checks.project import trial_process
 from server.checks.project.findings import Finding, Source
 

@@ -27,7 +27,7 @@ from fl.system.confinement import task_confinement, task_paths
 from fl.system.confinement.referred_calls import SHARED_MEMORY
 from fl.system.confinement.task_confinement import Access
 from fl.system.current_task import task_variables
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 from server.checks.project.trial import library_path
 from server.checks.rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
 from server.checks.rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step

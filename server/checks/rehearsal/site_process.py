@@ -27,8 +27,8 @@ from fl.protocol.site_state import StateRef
 from fl.queries.statistics import Moments
 from fl.runfile import DataSection, options
 from fl.system.current_task.task_process import TaskProcess, described_as
-from fl.system.formatting import one_line
 from fl.system.standalone import fedfleet_refusals
+from fl.system.text import one_line
 from fl.tasks import registry
 from fl.tasks.base import Site, Task
 from fl.tasks.data.reporting import unreported

@@ -21,7 +21,7 @@ from fl.protocol.tags import Tag, has_tag
 from fl.serving import signing
 from fl.serving.release import DEFAULT_PROJECT, MAX_MODEL_BYTES, SCHEMA_FORMAT, Limits, Release
 from fl.system.files.digests import file_digest
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey

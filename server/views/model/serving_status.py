@@ -14,8 +14,7 @@ from typing import Literal
 from fl.config.names import printable
 from fl.protocol.tags import Tag, has_tag
 from fl.serving.release import DEFAULT_PROJECT
-from fl.system.formatting import join_names
-from fl.system.text import counted
+from fl.system.text import counted, join_names
 from server.store.releases import CANARY_PHASE, ENDED, SITE_FAILURES
 from server.views.advice import advise
 from server.views.model import convergence

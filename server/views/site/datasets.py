@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError
 from fl.link.report import OfferedDataset
 from fl.protocol.study import DEFAULT_DATASET
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from server.store import site_revisions
 from server.store.tables import Site
 from server.views.page import Visible

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from fl.errors import ConfigError, UnreachableError
-from fl.system.formatting import one_line
 from fl.system.installation import installing
 from fl.system.machine.portable import cpu_count
+from fl.system.text import one_line
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,7 @@ from edge.cluster.api import ApiServer, path_of
 from edge.runner.executors.pods.spec import Owner
 from fl.errors import BusyError, FLError, RefusedError, UnreachableError
 from fl.system.backoff import backoff_s
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 RETRY_FOR_S = 20.0
 CALL_S = 10.0

@@ -17,7 +17,7 @@ from typing import Any
 from edge.runner.executors.pods.spec import TASK
 from edge.status.devices import is_gpu
 from fl.errors import BusyError
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 MAX_MESSAGE_CHARS = 400
 _LOST_REASONS = {

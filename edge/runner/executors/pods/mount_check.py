@@ -11,7 +11,7 @@ from edge.owner.datasets.data_mounts import MountProblem
 from edge.runner.executors.pods.config import PodConfig
 from edge.runner.executors.pods.datasets import mounts_for
 from edge.runner.executors.pods.pod import MountError, PodTask
-from fl.system.formatting import one_line
+from fl.system.text import one_line
 
 NAME = "mounts"
 """The key in an order and in a report."""

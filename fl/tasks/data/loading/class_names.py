@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.data import data_warnings
 from fl.errors import FaultError
-from fl.system.formatting import join_names
+from fl.system.text import join_names
 from fl.tasks.interface.site import Site
 from fl.tasks.user_code import seeds
 
