@@ -18,7 +18,7 @@ if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
 
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
 from edge.runner.executors.warm.channel import Channel  # noqa: E402
-from edge.runner.executors.warm.executor import Executor  # noqa: E402
+from edge.runner.executors.warm.executor import ForkExecutor  # noqa: E402
 from edge.runner.executors.warm.place import Place  # noqa: E402
 from edge.runner.executors.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.executors.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
@@ -85,7 +85,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
     from edge.runner.runner import Runner  # after the fork, because tasks do not need its imports
 
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)
-    executor = Executor(
+    executor = ForkExecutor(
         zygotes,
         base,
         Limits.of(site),

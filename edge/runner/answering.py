@@ -294,7 +294,7 @@ class Answerer:
             stack.enter_context(self._loaded_runs.running(admitted.task, step, permit, is_project=has_copy))
             state = admitted.site_state
             if admitted.update_store and state:
-                state = stack.enter_context(admitted.update_store.offered(state, on_kept=permit.try_store_in))
+                state = stack.enter_context(admitted.update_store.offered(state, on_stored=permit.try_store_in))
             state = stack.enter_context(changes.offered(state))
             execution = Execution(
                 admitted.app,

@@ -57,7 +57,7 @@ class TaskTimer:
         self._process, self._not_kept = _process_after(outcome, reuse)
 
     def report(self) -> dict[str, Any]:
-        """Return the keys for the report of an update or an evaluation. A masked kept update has no training time."""
+        """Return the keys for the report of an update or an evaluation. A masked stored update has no training time."""
         if self._step and self._step.evaluates and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
             return {time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
         if not (self._step and self._step.trains and "training" in self.parts_s):
@@ -76,7 +76,7 @@ class TaskTimer:
 
 
 def _process_after(outcome: TaskOutcome, reuse: Reuse) -> tuple[Process, str]:
-    """Return what became of a task's process, and for the owner why it was not kept."""
+    """Return what became of a task's process, and for the owner why it did not stay loaded."""
     if reuse.obstacle or reuse.latent_obstacle:
         return Process.ENDED, reuse.obstacle or reuse.latent_obstacle
     if not reuse.is_allowed:

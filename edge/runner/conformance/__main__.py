@@ -22,7 +22,7 @@ from edge.runner.conformance.checks import Conformance, NoReplyError
 from edge.runner.executors.interface import Execution
 from edge.runner.executors.warm import limits, threads
 from edge.runner.executors.warm.channel import Channel
-from edge.runner.executors.warm.executor import Executor
+from edge.runner.executors.warm.executor import ForkExecutor
 from edge.runner.executors.warm.place import Place
 from edge.runner.executors.warm.zygote import fork_and_serve
 from edge.runner.executors.warm.zygotes import Zygotes
@@ -71,7 +71,7 @@ class ProcessTarget:
         app = clientapp.unpack(content, digest, received.parent)
         thread_count = threads.thread_count(original_threads, self._site.threads)
         place = Place(home=self._home.path, name="conformance")
-        executor = Executor(self._zygotes, self._base, Limits.of(self._site), thread_count, place=place)
+        executor = ForkExecutor(self._zygotes, self._base, Limits.of(self._site), thread_count, place=place)
         readable = (*map(str, filter(None, [question.path])), *map(str, self._site.code_paths))
         grant = Grant(is_confined=self.is_confined, readable=readable)
         try:

@@ -26,11 +26,11 @@ from fl.system.files import storage_error, sync_directory, write_atomic
 HEAD, STATE, REPLY = "head.json", "state-", "reply-"
 MIB = 1 << 20
 MAX_REPLIES = 32
-"""Number of replies that are kept per run."""
+"""Number of replies that are stored per run."""
 REPLY_SHARE = 0.25
-"""The share of the disk limit that one run's replies may take. Its newest reply is always kept."""
+"""The share of the disk limit that one run's replies may take. Its newest reply is always stored."""
 RETAINED_S = 30 * 86400
-"""How long a run's state and replies are kept after its last request."""
+"""How long a run's state and replies are stored after its last request."""
 EVICTABLE_AFTER_S = 86400
 """How long a run must have been idle before its state makes room for another run."""
 RECENT_REPLIES = 2

@@ -133,17 +133,17 @@ def _sweep_run(path: Path, versions: StateVersions | None) -> None:
         return
     names = {file.name for file in path.iterdir()}
     results = {name for name in names if name.startswith("result-")}
-    kept = {name for name in results if not name.startswith(_INTERMEDIATE)}
+    retained = {name for name in results if not name.startswith(_INTERMEDIATE)}
     if idle_s <= EXPIRE_AFTER_S:
-        kept |= results
+        retained |= results
         is_resumable = versions.resumable_files().__contains__ if versions else lambda name: name.startswith("state-")
-        kept |= {name for name in names if name == ANSWER or is_resumable(name)}
+        retained |= {name for name in names if name == ANSWER or is_resumable(name)}
         errors = [name for name in names if error_feedback.round_of(name) is not None]
         # The last one may not have been aggregated. After a restore, the highest rounds are not the last ones.
-        kept.update(sorted(errors, key=lambda name: (path / name).stat().st_mtime_ns)[-2:])
-    if not kept:
+        retained.update(sorted(errors, key=lambda name: (path / name).stat().st_mtime_ns)[-2:])
+    if not retained:
         shutil.rmtree(path)
         return
-    for name in names - kept - {INDEX, HISTORIES, NAME}:
+    for name in names - retained - {INDEX, HISTORIES, NAME}:
         (path / name).unlink()
     os.utime(path, (status.st_atime, status.st_mtime))

@@ -31,7 +31,7 @@ from fl.system.files.digests import is_intact
 MESSAGE_TYPES = ("train", "evaluate")
 ATTACHMENT = "attachment"
 FREE_SPACE_FACTOR = 6
-"""A reply is kept only with this multiple of its size free. A round with 16-bit updates needs five."""
+"""A reply is stored only with this multiple of its size free. A round with 16-bit updates needs five."""
 
 
 class RepeatableReply:
@@ -48,7 +48,7 @@ class RepeatableReply:
         self._request = request
         self._key = key
         self.data_version: str | None = None
-        """The version of the data that the reply was computed from. A reply without one is not kept."""
+        """The version of the data that the reply was computed from. A reply without one is not stored."""
 
     def reuse(self, answered: Path, data_version: Callable[[], str | None]) -> clientapp.StoredReply | None:
         """Return the reply to the same request of an earlier Flower run, and link its attachment to the output file.

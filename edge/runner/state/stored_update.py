@@ -59,10 +59,12 @@ class UpdateKeeper:
     key: str
 
     @contextlib.contextmanager
-    def offered(self, state: TaskState, *, on_kept: Callable[[Path], None] = lambda path: None) -> Iterator[TaskState]:
+    def offered(
+        self, state: TaskState, *, on_stored: Callable[[Path], None] = lambda path: None
+    ) -> Iterator[TaskState]:
         """Enclose the task, and yield its state with the stored update, if there is one.
 
-        ``on_kept`` gets the directory of the update that is kept afterwards, also if the task was cancelled.
+        ``on_stored`` gets the directory of the update that is stored afterwards, also if the task was cancelled.
 
         Raises:
             StorageError: If a write fails. The task's reply must then not be sent.
@@ -77,11 +79,11 @@ class UpdateKeeper:
             yield dataclasses.replace(state, prefixes=state.prefixes | {PREFIX})
         finally:
             try:
-                self._take_back(slot, on_kept)
+                self._take_back(slot, on_stored)
             finally:
                 clear_slots(self.home)
 
-    def _take_back(self, slot: Path, on_kept: Callable[[Path], None]) -> None:
+    def _take_back(self, slot: Path, on_stored: Callable[[Path], None]) -> None:
         """Make the task's file the run's only one. An earlier file may lack the cohort of this attempt."""
         directory = stored_replies.path_of(self.home, self.request.run_id, KIND)
         erase(self.home, self.request.study.run)
@@ -91,5 +93,5 @@ class UpdateKeeper:
             directory.parent.mkdir(mode=0o700, exist_ok=True)
             directory.mkdir(mode=0o700)
             slot.replace(directory / self.key)
-            on_kept(directory)
+            on_stored(directory)
         stored_replies.sweep(self.home)

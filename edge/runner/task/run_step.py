@@ -34,7 +34,7 @@ class RunStep:
     is_secure: bool = False
     """Whether it is a stage of secure aggregation."""
     needs_data: bool = True
-    """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor kept data."""
+    """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor loaded data."""
     is_ping: bool = False
     """Whether it is a ping, which reads no data."""
     asks_requirements: bool = False

@@ -32,7 +32,7 @@ from edge.runner.executors.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.executors.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.executors.pods.meter import Meter  # noqa: E402
 from edge.runner.executors.warm.channel import Channel  # noqa: E402
-from edge.runner.executors.warm.executor import Executor  # noqa: E402
+from edge.runner.executors.warm.executor import ForkExecutor  # noqa: E402
 from edge.runner.executors.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.executors.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.task import clientapp  # noqa: E402
@@ -82,7 +82,7 @@ class Agent:
         self._progress: dict[str, Any] = {}
         """The current task's part of a heartbeat."""
         self._meter = Meter(os.getppid())
-        self._executor: Executor | None = None
+        self._executor: ForkExecutor | None = None
         self._app: App | None = None
 
     def serve(self) -> None:
@@ -107,7 +107,7 @@ class Agent:
                 self._state_copy.delete(run)
             self._executor.idle()
 
-    def _executor_for(self, order: dict[str, Any]) -> Executor:
+    def _executor_for(self, order: dict[str, Any]) -> ForkExecutor:
         """Return the pod's only executor. Its threads and wheelhouse are the same in all orders."""
         if self._executor is None:
             supply = None
@@ -115,7 +115,7 @@ class Agent:
                 supply = Supply(Path(order["wheelhouse"]), self._work / "packages", order["wheelhouse_mib"])
             private = self._work, self._secrets, Path(order["secagg"])
             thread_count = threads.thread_count(given, order["threads"])
-            self._executor = Executor(
+            self._executor = ForkExecutor(
                 self._zygotes, self._base, Limits(**order["limits"]), thread_count, supply=supply, private=private
             )
         return self._executor
@@ -234,7 +234,7 @@ class Agent:
         cause = err.__cause__ if isinstance(err, StorageError) else err
         return {"failure": f"the task's pod could not write or send: {getattr(cause, 'strerror', None) or cause}"}
 
-    def _receive_work_files(self, order: dict[str, Any], message_file: Path, executor: Executor) -> None:
+    def _receive_work_files(self, order: dict[str, Any], message_file: Path, executor: ForkExecutor) -> None:
         entry = order.get(work_directory_files.NAME)
         step = _step_of(order)
         self._work_copy.receive(

@@ -67,7 +67,7 @@ class _TooLargeError(_NoReplyError):
     """A task's files exceed their limit, so they must go."""
 
 
-class Executor:
+class ForkExecutor:
     """Runs one task at a time.
 
     Args:
