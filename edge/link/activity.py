@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from edge.connection.channel import LostError
-from edge.link.exchange import Exchange
+from edge.link.exchange import ExchangeClient
 from edge.link.status import Status
 from edge.owner.approvals import study_waits
 from edge.spool import datagrams, stored_replies
@@ -63,7 +63,7 @@ class ActivityReporter:
         exchange: Holds the unanswered messages and the replies.
     """
 
-    def __init__(self, status: Status, exchange: Exchange) -> None:
+    def __init__(self, status: Status, exchange: ExchangeClient) -> None:
         self._status = status
         self._channel = status.centre.channel
         self._home = status.home

@@ -38,7 +38,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
 """Delays before a stream is opened again. The delay doubles while streams end soon after they are opened."""
 
 
-class Exchange:
+class ExchangeClient:
     """The site's end of the message stream.
 
     Args:

@@ -24,7 +24,7 @@ from edge.connection.tasks import cancel_all
 from edge.home import Home
 from edge.link import clearance, marks, trust, upkeep
 from edge.link.activity import ActivityReporter
-from edge.link.exchange import Exchange
+from edge.link.exchange import ExchangeClient
 from edge.link.health import Health
 from edge.link.outbox import DirectOutbox
 from edge.link.renewal import Renewal
@@ -108,7 +108,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     controller = Controller(home, site, PolicyFile(home.policy).if_valid, lambda: status.change())
     facts = await asyncio.to_thread(probe.facts, home.path)
     status: Status = Status(home, site, centre, outbox, facts=facts, served=controller.report)
-    exchange = Exchange(centre, files, status)
+    exchange = ExchangeClient(centre, files, status)
     endpoint = Endpoint(centre, status)
     activity = ActivityReporter(status, exchange)
     notifications = NotificationSocket(home.link_socket)
@@ -225,7 +225,11 @@ def _server(app: Any, host: str, port: int, **options: Any) -> _Server:
 
 
 def _handle_notifications(
-    notifications: NotificationSocket, exchange: Exchange, files: Files, status: Status, activity: ActivityReporter
+    notifications: NotificationSocket,
+    exchange: ExchangeClient,
+    files: Files,
+    status: Status,
+    activity: ActivityReporter,
 ) -> None:
     for notification in notifications.receive():
         if "heartbeat" in notification:

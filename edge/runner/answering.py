@@ -31,7 +31,7 @@ from edge.runner.task.task_state import TaskState
 from edge.runner.task_permit import TaskPermit
 from edge.runner.task_storage import TaskStorage
 from edge.runner.task_timer import TaskTimer
-from edge.runner.withdrawal import Watch, WithdrawnError
+from edge.runner.withdrawal import PermitWatch, WithdrawnError
 from edge.site_file import SiteFile
 from edge.spool import datagrams, stored_replies
 from fl import disclosure
@@ -119,7 +119,7 @@ class Answerer:
 
     def answer(self, task: Task, permit: TaskPermit, record: EgressRecord) -> str:
         """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
-        watch = Watch(permit.verdict, self._inbox.beat, self._wait_a_moment, self._say)
+        watch = PermitWatch(permit.verdict, self._inbox.beat, self._wait_a_moment, self._say)
         try:
             return self._answer(task, permit, record, watch)
         except WithdrawnError as withdrawal:
@@ -129,7 +129,7 @@ class Answerer:
             record.log_withdrawal(withdrawal)
             return summary
 
-    def _answer(self, task: Task, permit: TaskPermit, record: EgressRecord, watch: Watch) -> str:
+    def _answer(self, task: Task, permit: TaskPermit, record: EgressRecord, watch: PermitWatch) -> str:
         try:
             admitted = self._admit(task, permit)
         except AppError as err:
@@ -151,7 +151,7 @@ class Answerer:
         changes = permit.change_check()
         outcome = self._execute(admitted, changes, watch)
 
-        self._inbox.beat()  # a cancelled message must not change the state
+        self._inbox.beat()  # raises for a cancelled message, which must not change the state
         try:
             outcome = self._check_reply(admitted, outcome, record, changes, watch)
         except InputError as err:
@@ -202,7 +202,7 @@ class Answerer:
             self._app = self._unpacked_apps.unpack(self._inbox.bundle(task), task.digest)
         return self._app
 
-    def _answer_without_app(self, admitted: _Admitted, record: EgressRecord, watch: Watch) -> str:
+    def _answer_without_app(self, admitted: _Admitted, record: EgressRecord, watch: PermitWatch) -> str:
         """Answer a probe, a check of requirements or a repeated request. Return its summary; empty for any other."""
         task = admitted.task
         if task.kind == PROBE_MESSAGE_TYPE:
@@ -224,7 +224,7 @@ class Answerer:
             return "answered a repeated request with the stored reply"
         return ""
 
-    def _earlier_reply(self, admitted: _Admitted, watch: Watch) -> clientapp.StoredReply | None:
+    def _earlier_reply(self, admitted: _Admitted, watch: PermitWatch) -> clientapp.StoredReply | None:
         """Return the stored reply to the same request, if there is one."""
 
         def data_version() -> str | None:
@@ -235,7 +235,7 @@ class Answerer:
             return admitted.app_reply
         return self._reply_store.reuse(self._answered, data_version)
 
-    def _await_files(self, admitted: _Admitted, watch: Watch) -> str:
+    def _await_files(self, admitted: _Admitted, watch: PermitWatch) -> str:
         """Wait for the task's model and base. If one fails, write the error reply and return its summary."""
 
         def while_downloading() -> None:
@@ -264,7 +264,7 @@ class Answerer:
                 )
         return ""
 
-    def _execute(self, admitted: _Admitted, changes: ChangeCheck, watch: Watch) -> TaskOutcome:
+    def _execute(self, admitted: _Admitted, changes: ChangeCheck, watch: PermitWatch) -> TaskOutcome:
         """Give the task its stored data, have the executor run the app, and take the data back."""
 
         def beat() -> None:
@@ -328,7 +328,7 @@ class Answerer:
         return self._reply_store is not None or admitted.app_state is not None
 
     def _check_reply(
-        self, admitted: _Admitted, outcome: TaskOutcome, record: EgressRecord, changes: ChangeCheck, watch: Watch
+        self, admitted: _Admitted, outcome: TaskOutcome, record: EgressRecord, changes: ChangeCheck, watch: PermitWatch
     ) -> TaskOutcome:
         """Check that the app's reply is valid and may leave, and redact it.
 

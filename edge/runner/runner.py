@@ -193,7 +193,7 @@ class Runner:
         record = EgressRecord(self._home, self._site, permit)
 
         summary = self._answerer.answer(task, permit, record)
-        self._inbox.beat()  # the reply to a cancelled message never leaves, so it is not logged
+        self._inbox.beat()  # raises for a cancelled message, whose reply never leaves and so is not logged
         self._log_reply(task, permit, record)
         self._answerer.store_slow_reply(task, permit, record)
         self._deliver(task)

@@ -19,7 +19,7 @@ class WithdrawnError(Exception):
         self.outcome = outcome
 
 
-class Watch:
+class PermitWatch:
     """Raises ``WithdrawnError`` once the repeated admission of a task refuses it.
 
     Args:

@@ -50,7 +50,7 @@ class SecureAggregator:
         session: AggregatorSession,
         transport: Transport,
         sites: Sequence[str],
-        course: SessionCallbacks | None = None,
+        callbacks: SessionCallbacks | None = None,
     ) -> RoundSum:
         """Run the remaining stages of one attempt.
 
@@ -58,7 +58,7 @@ class SecureAggregator:
             SecAggError: If it fails. The sites are then asked to erase its keys at once.
         """
         with self.forget_on_error(transport, sites):
-            return drive(session, transport.exchange, course=course)
+            return drive(session, transport.exchange, callbacks=callbacks)
 
     @contextlib.contextmanager
     def forget_on_error(self, transport: Transport, sites: Sequence[str]) -> Iterator[None]:

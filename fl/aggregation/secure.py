@@ -129,7 +129,7 @@ class SecureCollector:
         else:
             self._negotiate(opened)
         session = self._session(opened)
-        attempt = _Attempt(self, opened, session, store, is_resumed=resumed)
+        attempt = _AttemptCallbacks(self, opened, session, store, is_resumed=resumed)
         open_model = self._broadcast.open
         transport = PortTransport(self.exchange.sites, partial(self.request, opened), attempt.replies, open_model)
         try:
@@ -407,7 +407,7 @@ class SecureCollector:
             self.journal.append(masked_metrics.evaluation_in(sum_event))
 
 
-class _Attempt(SessionCallbacks):
+class _AttemptCallbacks(SessionCallbacks):
     """One attempt of a round: reads the sites' replies, journals their failures, and stores the accepted messages."""
 
     def __init__(

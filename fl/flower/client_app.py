@@ -91,7 +91,7 @@ def _reporting_version(message: Message, context: Context) -> contextlib.Abstrac
 def _answer(message: Message, context: Context) -> Reply:
     """Decode the request, load its task, and have the worker answer."""
     site = site_of(context)
-    placeholder = Request(phase="evaluate", round=0, attempt=0, seed=0)
+    placeholder = Request(phase="evaluate", round=0, attempt=0, seed=0)  # for the reply if none can be decoded
     try:
         job, arrays, payload = records.decode_job(message.content)
         state = records.read_state_ref(message.content)

@@ -1,1 +1,1 @@
-"""E-mail and webhook senders and their settings, shared by the centre and the sites."""
+"""Sends notifications for the centre and the sites: ``email``, ``webhook``, and ``chat`` for Slack and Teams."""

@@ -47,15 +47,15 @@ At the server, call ``next_requests``, ``receive`` and ``close_stage``, or let `
 
 Call ``close_stage`` as soon as ``waiting`` is empty, or at a deadline once ``needed`` replies are in. If it raises
 ``TooFewSurvivorsError`` or ``RestartError`` (exclude ``err.missing``), start another attempt with a higher
-``RoundConfig.attempt``. ``faults`` records why each site was excluded, including policy refusals. The updates of an
-aborted attempt are lost, so sites train again. ``mean_P`` is already the weighted mean, so averaging is the only
+``RoundConfig.attempt``. ``faults`` records why each site was excluded, including policy refusals. In a new attempt,
+sites mask their updates with new keys. ``mean_P`` is already the weighted mean, so averaging is the only
 possible aggregation rule; server optimisers (momentum, Adam) apply to it as usual.
 
-A server crash loses no round: ``checkpoint`` stores ``dump()`` and ``sum_vector`` before each stage's messages are
-sent, and ``replay`` restores a session from them. Without a checkpoint, a round whose ``unmask`` messages were sent
-cannot be repeated, because no site reveals shares twice; continue with the next round.
+A server crash loses no round if ``dump()`` and ``sum_vector`` are stored before the last two stages, as
+``fl.aggregation.secure_store`` does; ``replay`` restores a session from them. Otherwise a round whose ``unmask``
+messages were sent cannot be repeated, because no site reveals shares twice; continue with the next round.
 
-At a site, call ``driver.answer`` once per message, each time in a new process. It takes and returns the encrypted
+At a site, call ``driver.answer`` once per message, possibly in a new process. It takes and returns the encrypted
 (``sealed``) state, which Flower's ``Context.state`` holds. The state's key comes from a long-lived process, and the
 ledger is on the site's disk. The model is checked before ``LocalModel.train`` is called. A failed check becomes a
 signed refusal.

@@ -58,7 +58,7 @@ def drive(
     exchange: Exchange,
     checkpoint: Checkpoint | None = None,
     *,
-    course: SessionCallbacks | None = None,
+    callbacks: SessionCallbacks | None = None,
 ) -> RoundSum:
     """Run a session's remaining stages, sending requests only to sites that have not replied yet.
 
@@ -68,7 +68,7 @@ def drive(
         session: A new or replayed session.
         exchange: Sends a stage's messages and yields the replies.
         checkpoint: Stores the session before each stage.
-        course: Callbacks for each reply and for the end of each stage.
+        callbacks: Callbacks for each reply and for the end of each stage.
 
     Raises:
         TooFewSurvivorsError: If too few sites are left; the engine may begin another attempt.
@@ -76,14 +76,14 @@ def drive(
         DeclinedError: If a site needs an attempt with wider ranges or a higher cap.
         UnmaskError: If the sum cannot be unmasked.
     """
-    course = course or SessionCallbacks()
+    callbacks = callbacks or SessionCallbacks()
     while (stage := session.stage) != "over":
         if checkpoint:
             checkpoint(stage, session.dump(), session.sum_vector)
         if session.waiting:  # empty if all replies arrived before a crash
-            _run_stage(session, exchange, course)
+            _run_stage(session, exchange, callbacks)
         session.close_stage()
-        course.closed(stage)
+        callbacks.closed(stage)
     return session.result()
 
 

@@ -1,7 +1,7 @@
 """Tasks: the learning problem of a run, and its local training at one site.
 
 ``base`` defines ``Task``, and ``shards`` has the helpers with which a task splits its data. Each subpackage is one
-subject; ARCHITECTURE.md lists them in the order of their imports. torch is imported only when it is needed.
+subject; ``.importlinter`` has the order of their imports. torch is imported only when it is needed.
 """
 
 from fl.tasks import hub as hub

@@ -1,13 +1,13 @@
 """The gateway: the only port that sites connect to. It is a gRPC server with mTLS, and SuperLink is on loopback.
 
-Messages and replies are sent between a site's stream and the ServerApps on this machine::
+Messages and replies are sent between a site's stream and the ServerApps on this machine, mostly in ``routing``::
 
     servicers ─► exchange ◄─► router ◄─► serverapps ◄─ notices
                  a site's     │                        a Unix socket for ServerApps and commands
                  stream       ├ mailboxes, replies: queues messages, and validates replies
                               └ files: models, updates and object files
 
-SuperLink has the nodes, the runs and their apps. A site's link forwards those calls of Flower's Fleet API::
+SuperLink has the nodes, the runs and their apps. ``superlink`` forwards a site's calls of Flower's Fleet API::
 
     servicers ─► admission ─► calls ─► fleet_client ─► SuperLink
                  identifies   │ authorises the call for the site's node (nodes)

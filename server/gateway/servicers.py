@@ -30,7 +30,7 @@ from server.gateway.duplicates import Duplicates, Refusal
 from server.gateway.nodes import Node, NotReadyError
 from server.gateway.releases import ReleaseDelivery
 from server.gateway.retained_work import RetainedWork
-from server.gateway.routing.exchange import Exchange
+from server.gateway.routing.exchange import ExchangeServer
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
 from server.registry.sites import Admitted
@@ -65,7 +65,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._config, self._admission, self._calls, self._counters = config, admission, calls, counters
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
-        self._exchange = Exchange(admission, calls.router, counters)
+        self._exchange = ExchangeServer(admission, calls.router, counters)
         self._retained_work = RetainedWork(store, calls.router)
         self._uploads = stripes.Uploads()
         self._clocks = Clocks()

@@ -1,4 +1,5 @@
-"""The simulated sites: their devices, faults and attacks (``simulated``), and the ``port`` to the round engine.
+"""The simulated sites: ``simulated`` combines their ``devices``, ``faults`` and ``attacks``, behind the ``port``.
 
 Their names and data come from ``fl.runfile.population``, because ``fl up`` starts the same sites.
+``fl.data.partitioning`` divides the data.
 """

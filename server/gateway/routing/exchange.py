@@ -49,7 +49,7 @@ class StreamError(Exception):
         self.code, self.reason = code, reason
 
 
-class Exchange:
+class ExchangeServer:
     """Serves the streams of all sites.
 
     Args:

@@ -32,7 +32,7 @@ class TamperingError(Exception):
     """A task has left what it may not, so none of its files count. The text may leave the site."""
 
 
-class Exchange:
+class SandboxFiles:
     """The files of one task.
 
     Args:

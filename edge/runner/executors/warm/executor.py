@@ -25,8 +25,8 @@ from edge.runner.config import Limits
 from edge.runner.executors.interface import Execution
 from edge.runner.executors.warm import progress
 from edge.runner.executors.warm.channel import Channel
-from edge.runner.executors.warm.exchange import Exchange, TamperingError
-from edge.runner.executors.warm.limits import Watch, pidfd_open
+from edge.runner.executors.warm.exchange import SandboxFiles, TamperingError
+from edge.runner.executors.warm.limits import LimitWatch, pidfd_open
 from edge.runner.executors.warm.loaded_processes import Process, Waiting
 from edge.runner.executors.warm.place import Place
 from edge.runner.executors.warm.sandbox import Needs, Sandbox, script_access_in_pod
@@ -207,12 +207,12 @@ class ForkExecutor:
         self._zygotes.use_packages(app, packages)
 
         began = time.monotonic()
-        watch = Watch(limits, execution.gpu_left_s, others=self._waiting)
+        watch = LimitWatch(limits, execution.gpu_left_s, others=self._waiting)
         order = self._order_for(execution, app, packages, limits, script_access, may_keep_gpu=gpu_idle_s > 0)
         files: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if sandbox and self._place:  # confined code cannot reach the state directory, so it gets copies
             secagg = Home(self._place.home).secagg
-            exchange = Exchange(sandbox, execution.received, execution.answered, execution.state, secagg)
+            exchange = SandboxFiles(sandbox, execution.received, execution.answered, execution.state, secagg)
             order |= exchange.order
             files = exchange.offered()
         progress_file = Path(order["progress"])
@@ -292,7 +292,7 @@ class ForkExecutor:
             "may_keep_gpu": may_keep_gpu,
         }
 
-    def _failed(self, err: Exception, run: str, watch: Watch, began: float) -> TaskOutcome:
+    def _failed(self, err: Exception, run: str, watch: LimitWatch, began: float) -> TaskOutcome:
         """Discard what a task without a reply may have spoilt, and return its outcome."""
         if isinstance(err, _TooLargeError | TamperingError):
             self._copies.release(run)
@@ -383,7 +383,7 @@ class ForkExecutor:
         loaded: Process | None,
         start: Callable[[], Process],
         order: dict[str, Any],
-        watch: Watch,
+        watch: LimitWatch,
         tick: Callable[[int], None],
     ) -> tuple[Process, dict[str, Any]]:
         """Have the loaded process or a new one answer, and return it with its report."""
@@ -410,7 +410,7 @@ class ForkExecutor:
         _end(process, 0.0)  # it died before it read the order, so the app has not seen the message
         return self._await_report(None, start, order, watch, tick)
 
-    def _describe_exit(self, process: Process, watch: Watch, tick: Callable[[int], None]) -> str:
+    def _describe_exit(self, process: Process, watch: LimitWatch, tick: Callable[[int], None]) -> str:
         try:
             return watch.describe(self._zygotes.exit_status(process.zygote, process.pid, lambda: tick(process.pid)))
         except (ZygoteGoneError, OSError) as err:

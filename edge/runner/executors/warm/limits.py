@@ -67,7 +67,7 @@ class _LoadedProcesses(Protocol):
     def kill_for_memory(self) -> bool: ...
 
 
-class Watch:
+class LimitWatch:
     """Monitors a task's processes from the runner.
 
     If memory is short, the loaded processes of other runs are killed first, then the loader workers, then the task.

@@ -74,7 +74,7 @@ class _Wait:
         self.process = process
         self.used_mib = used_mib
         self._began = self._checked_at = time.monotonic()
-        self._watch: limits.Watch | None = None
+        self._watch: limits.LimitWatch | None = None
         self._cpu_s = math.inf
         self._most_cpu_s = min(IDLE_CPU_S, process.limits.cpu_s or math.inf)
         self._cpu_left_s = self._most_cpu_s
@@ -83,7 +83,7 @@ class _Wait:
         """Measure the process, and return why it must end, or an empty string."""
         process = self.process
         now = time.monotonic()
-        self._watch = self._watch or limits.Watch(process.limits)
+        self._watch = self._watch or limits.LimitWatch(process.limits)
         if exceeded := self._watch.check_limits(process.pid, 0.0):
             return f"between requests, {exceeded}"
         self.used_mib = self._watch.used_mib

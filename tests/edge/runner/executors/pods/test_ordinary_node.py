@@ -152,7 +152,7 @@ if os.fork() == 0:
     time.sleep(600)
 print(os.wait()[1], flush=True)
 input()"""
-    watch = limits.Watch(Limits())
+    watch = limits.LimitWatch(Limits())
 
     def report(free_mib):
         limit = SimpleNamespace(margin_bytes=64 * MIB, max_bytes=1024 * MIB, free_bytes=lambda: free_mib * MIB)
