@@ -4,7 +4,7 @@
 
     site.toml            SiteFile; written by fl site join, then edited by hand
     policy.toml          the owner's policy (fl.policy)
-    .had-policy-v*       the policy versions that the site has had (fl.policy._history)
+    .had-policy-v*       the policy versions that the site has had (fl.policy.loss)
     datasets.toml        the owner's named datasets (edge.owner.datasets)
     removed-datasets.toml    the populations of removed datasets (edge.owner.datasets.dataset_edits)
     public-seeds.json    the runs whose custom code keeps public seeds (edge.runner.state.run_secrets)

@@ -73,7 +73,7 @@ class Node:
     upgrade_notice: str = ""
     """The message for the owner if the site needs an upgrade."""
     has_logged_notice: bool = False
-    """Whether the link has been sent that notice in a form that it logs; see ``direct.exchange``."""
+    """Whether the link has been sent that notice in a form that it logs; see ``routing.exchange``."""
     poll: asyncio.Event | None = None
     """Ends its open long poll, if it has one."""
     mailbox: Mailbox = dataclasses.field(default_factory=lambda: Mailbox(0))
