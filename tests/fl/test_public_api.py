@@ -81,5 +81,5 @@ def test_a_journal_is_read_and_reported_with_text_for_paths(tmp_path, monkeypatc
 
 
 def test_every_public_function_has_a_docstring():
-    own = (function for function in documented_functions() if function.__name__ != "__init__")
-    assert [function.__qualname__ for function in own if not inspect.getdoc(function)] == []
+    undocumented = [function for function in documented_functions() if not inspect.getdoc(function)]
+    assert undocumented == []

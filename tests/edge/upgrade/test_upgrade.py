@@ -194,7 +194,7 @@ def test_release_0_5_0_finds_the_same_approvals_and_epsilon_afterwards(release, 
 def test_no_approval_covers_more_than_under_release_0_5_0(release, tmp_path, previous_release):
     program = """
 import pathlib, sys
-from edge.owner.approvals import coverage, store
+from edge.approvals import _coverage as coverage, store
 from edge.home import Home
 from fl.policy.loader import Policy
 for home in map(Home, map(pathlib.Path, sys.argv[1:])):

@@ -547,9 +547,9 @@ def answer(header, blobs=(), sites=None):
 
 
 def test_the_proxy_forwards_everything_that_a_layer_does_except_what_only_the_parent_may():
-    """The parent runs a secure round, so it has the round's secrets and states its privacy cost."""
+    """The parent runs a secure round, so it has the round's secrets and states its privacy cost. Its recorder peeks."""
     missing = {name for name in vars(GridLayer) if name[0] != "_"} - vars(ProxyGrid).keys()
-    assert missing == {"secure_directory", "charge"}
+    assert missing == {"secure_directory", "charge", "peek"}
     assert [field.name for field in dataclasses.fields(Observation)] == ["kind", "round", "metrics", "arrays"]
 
 

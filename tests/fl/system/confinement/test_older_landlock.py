@@ -36,8 +36,8 @@ os.write(3, f"{open('file').read()} {len(received)}".encode())
 os._exit(0)
 """
 EXPORT_FILTER = """
-import ctypes, sys
-from fl.system.confinement import centre_confinement as confinement
+import ctypes, importlib, sys
+confinement = importlib.import_module(sys.argv.pop(1))
 seccomp = ctypes.CDLL("libseccomp.so.2")
 seccomp.seccomp_load = lambda rules: seccomp.seccomp_export_bpf(rules, 1)
 confinement._restrict_system_calls(seccomp, *map(int, sys.argv[1:]))
@@ -75,10 +75,10 @@ def test_no_code_runs_below_the_oldest_tested_abi(monkeypatch, tmp_path, abi):
 
 
 def test_the_filter_from_abi_6_on_is_the_released_one(tmp_path):
-    def compile_filter(python, *arguments):
-        return subprocess.check_output([python, "-I", "-c", EXPORT_FILTER, *arguments])
+    def compile_filter(python, *arguments, module=centre_confinement.__name__):
+        return subprocess.check_output([python, "-I", "-c", EXPORT_FILTER, module, *arguments])
 
-    released = compile_filter(old_release.install(tmp_path, "aa465822"))
+    released = compile_filter(old_release.install(tmp_path, "aa465822"), module="fl.system.confinement")
     assert compile_filter(sys.executable, "6") == released
     assert compile_filter(sys.executable, "7") == released
     assert compile_filter(sys.executable, "5") != released

@@ -133,7 +133,7 @@ def test_by_default_a_process_stays_within_a_quarter_of_the_container(container,
 def test_a_loader_that_fills_the_container_is_killed_without_its_task(container):
     site, cgroup = container
     in_task = f"""if os.fork() == 0:
-        __import__("fl.system.machine.portable").system.portable.set_process_name("fl-loader")
+        __import__("fl.system.machine.portable").system.machine.portable.set_process_name("fl-loader")
         {TOO_MUCH}
     assert os.wait()[1] == 9"""
     assert answer(site, MEMORY.format(at_import="", in_task=in_task))["pid"] > 0
@@ -147,7 +147,7 @@ def test_after_a_late_kill_of_its_loader_a_task_is_ended_only_if_memory_still_gr
     monkeypatch.setattr(limits, "_FREED_WITHIN_S", 600.0)
     program = """import os, time
 if os.fork() == 0:
-    __import__("fl.system.machine.portable").system.portable.set_process_name("fl-loader")
+    __import__("fl.system.machine.portable").system.machine.portable.set_process_name("fl-loader")
     print(flush=True)
     time.sleep(600)
 print(os.wait()[1], flush=True)

@@ -18,7 +18,7 @@ from tests.support.probe_apps import app_of
 
 PREVIOUS_RUNNER = """
 import pathlib, sys
-from edge.runner.executors.pods.endpoint import Endpoint, Job
+from edge.runner.pods.endpoint import Endpoint, Job
 folder = pathlib.Path(sys.argv[1])
 endpoint = Endpoint(folder, 0)
 seat = endpoint.seat()

@@ -47,7 +47,7 @@ def compute(seconds):
         pass
 def worker(name, mib=0):
     if (pid := os.fork()) == 0:
-        __import__("fl.system.machine.portable").system.portable.set_process_name(name)
+        __import__("fl.system.machine.portable").system.machine.portable.set_process_name(name)
         held = b"x" * (mib << 20)
         time.sleep(100)
     return pid
