@@ -178,16 +178,19 @@ def _is_sum(task: Task, loss: Callable[[Any], Any], batch: Any, count: int) -> b
     def is_plainly_a_mean() -> bool:
         """Decide the usual case with two examples, because a large model takes long for a batch."""
         with contextlib.suppress(Exception):
-            once = loss_of(first[:2])
-            return once > 0 and math.isclose(loss_of(first[:2], first[:2]), once, rel_tol=1e-4)
+            single, pair, doubled = loss_of(first[:1]), loss_of(first[:2]), loss_of(first[:2], first[:2])
+            # If both examples add nothing to a sum, only its penalty is left, which does not double either.
+            depends_on_examples = not math.isclose(single, pair, rel_tol=1e-3)
+            return depends_on_examples and math.isclose(doubled, pair, rel_tol=1e-4)
         return False
 
     with contextlib.suppress(Exception), _restoring_state(task):  # a loss that needs its whole batch may raise anything
         if is_plainly_a_mean():
             return False
-        for _ in range(2):  # a random loss can look like a sum once
+        for _ in range(2):  # a random mean can look like a sum once
             half = loss_of(first)
-            if not (0 < half < math.inf and is_close(loss_of(first, first), 2 * half)):
+            # The range is wide, because the noise of a random loss differs between the two calls.
+            if not 1.5 * half < loss_of(first, first) < 2.5 * half:
                 return False
             # Duplicates add log 2 to a contrastive loss or to Cox's, which can double it by chance.
             if not is_close(loss_of(first, last), half + loss_of(last)):

@@ -191,7 +191,27 @@ def evaluated(task):
     return trainer_of(task).evaluate_on(TensorDataset(X[:32], Y[:32]), arrays, TrainingConfig(batch_size=32))
 
 
-@pytest.mark.parametrize("value", [np.log(2), 0.01])
+def test_a_sum_with_a_penalty_is_found_although_its_first_examples_add_nothing():
+    class Hinge(Skewed):
+        def loss(self, model, inputs, targets):
+            model(inputs)
+            is_easy = (inputs[:, None] == X[:2]).all(2).any(1)
+            return (~is_easy).sum() + 0.01
+
+    assert evaluated(Hinge()).metrics["loss"] == pytest.approx(30.01 / 32)
+
+
+def test_a_sum_whose_noise_differs_between_calls_is_found():
+    class Noisy(Skewed):
+        def loss(self, model, inputs, targets):
+            model(inputs)
+            has_duplicates = len(inputs.unique(dim=0)) < len(inputs)
+            return torch.tensor(len(inputs) * (1.1 if has_duplicates else 1.0))
+
+    assert evaluated(Noisy()).metrics["loss"] == pytest.approx(1.0)
+
+
+@pytest.mark.parametrize("value", [np.log(2), 0.01, 0.5, 1.3])
 def test_a_contrastive_mean_is_not_taken_for_a_sum(value):
     """For half a batch, the loss is ``value``. Duplicates double the first; the second grows with the batch."""
     similarity = np.log(15 / np.expm1(value))
