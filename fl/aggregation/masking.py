@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.transport import Transport, list_reasons
+from fl.causes import Cause
 from fl.errors import TooFewSitesError
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.driver import SessionCallbacks, drive
@@ -91,7 +92,7 @@ class SecureAggregator:
             TooFewSitesError: If too few sites are left, or no attempt succeeds.
             DeclinedError: If a site needs wider ranges or a higher cap.
         """
-        cause = ""
+        problem = ""
         for attempt in range(1, attempts + 1):
             known = self.roster()
             excluded |= {site: NOT_IN_ROSTER for site in sites if site not in known}
@@ -100,8 +101,10 @@ class SecureAggregator:
                 message = (
                     f"{counted(len(remaining_sites), 'site')} can take part, but secure aggregation needs {MIN_SITES}"
                 )
+                lacks_replies = len(sites) < MIN_SITES or NO_SHARES in excluded.values()
                 raise TooFewSitesError(
                     message + list_reasons(excluded),
+                    cause=Cause.UNAVAILABLE if lacks_replies else None,
                     hint="add sites, or run without secure aggregation if the owners allow it",
                 )
             session, transport = begin(attempt, remaining_sites)
@@ -110,8 +113,8 @@ class SecureAggregator:
             except DeclinedError:
                 raise
             except SecAggError as err:
-                cause = err.message
-                log.warning("attempt %d failed: %s", attempt, cause)
+                problem = err.message
+                log.warning("attempt %d failed: %s", attempt, problem)
                 excluded |= {site: fault.reason for site, fault in session.faults.items() if fault.refused}
                 for site in err.missing if isinstance(err, RestartError) else ():
                     excluded.setdefault(site, NO_SHARES)
@@ -122,7 +125,9 @@ class SecureAggregator:
             excluded |= {site: fault.reason for site, fault in session.faults.items() if site not in result.survivors}
             return result
         times = counted(attempts, "time")
-        raise TooFewSitesError(f"secure aggregation failed {times}: {cause}{list_reasons(excluded)}")
+        raise TooFewSitesError(
+            f"secure aggregation failed {times}: {problem}{list_reasons(excluded)}", cause=Cause.UNAVAILABLE
+        )
 
     def sum_all(
         self,

@@ -128,8 +128,8 @@ def privacy_mod(message: Message, context: Context, call_next: ClientAppCallable
             site.id, secure, request, payload, arrays, compute_and_charge, terms=terms, policy=policy.secagg
         )
     except Exception as err:  # an app may raise anything, and Flower would send the unredacted message
-        failure = privacy.redact_failure(err, Failure(code="task_failed", reason=disclosure.redact_error(err)), site.id)
-        reply = Reply(site=site.id, request=request, failure=failure)
+        failure = Failure(code="task_failed", reason=disclosure.redact_error(err), cause=disclosure.public_cause(err))
+        reply = Reply(site=site.id, request=request, failure=privacy.redact_failure(err, failure, site.id))
     return mod.answer_with(message, context, releases.attach(reply, release))
 
 

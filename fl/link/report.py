@@ -260,6 +260,9 @@ def from_json(text: str) -> SiteReport:
             values["revision"] = handshake.revision_of(int(values.get("revision", 0)))
         else:  # it says nothing about the site's software
             values.pop("revision", None)
+        if "given_up_causes" not in found and values.get("revision", handshake.REVISION) < handshake.REVISION:
+            # Such a site gets no requests, so the centre awaits none of its replies.
+            values["given_up_causes"] = (GiveUp.NOT_NEEDED,) * len(values["given_up"])
         return SiteReport(**values)
     except (TypeError, AttributeError, KeyError, ValueError, OverflowError) as err:
         raise ValueError(f"a report has invalid values: {err}") from err

@@ -431,7 +431,8 @@ class InitialModel:
             found = answers()
             if (first := next(found, None)) is None:
                 reasons = list_reasons(exchange.journal.state.never_trained)
-                raise TooFewSitesError(f"no site could create the initial parameters{reasons}")
+                cause = exchange.cause_of_lack(exchange.journal.state.never_trained)
+                raise TooFewSitesError(f"no site could create the initial parameters{reasons}", cause=cause)
             return itertools.chain([first], found)
 
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, TensorDataset
 
-from fl import seeding
+from fl import disclosure, seeding
 from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected
 from fl.aggregation.waiting import site_times
@@ -109,7 +109,7 @@ class BatchedCohort:
                     self._records(job.site.id, job.request.round)
             except Exception as err:  # a user's task may raise anything
                 error = describe(err, job.site)
-                failure = Failure(code="task_failed", reason=str(error.public))
+                failure = Failure(code="task_failed", reason=str(error.public), cause=disclosure.public_cause(err))
             yield ReplyWithState(site=job.site.id, request=job.request, failure=failure, error=error)
 
     def close(self) -> None:

@@ -86,7 +86,8 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
     except FLError as err:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"
         reason = with_allowed_location(disclosure.redact_error(err), err, context)
-        reply = Reply(site=site.id, request=request, failure=Failure(code=code, reason=reason))
+        failure = Failure(code=code, reason=reason, cause=disclosure.public_cause(err))
+        reply = Reply(site=site.id, request=request, failure=failure)
     return answer_with(message, context, releases.attach(reply, release))
 
 

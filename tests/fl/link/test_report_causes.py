@@ -30,7 +30,7 @@ def test_a_report_with_only_texts_is_accepted_without_causes():
     texts = {"waits_for": "disk space: full", "given_up": ["the run is over"], "refused": [REFUSED]}
     report = from_json(json.dumps({"version": 1, "facts": {"fedfleet": "0.5.0"}, **texts}))
     assert (report.revision, report.wait, report.refused[0].cause) == (1, Wait.BLOCKED, None)
-    assert report.undelivered() == ("the run is over",)
+    assert report.undelivered() == ()
 
 
 @pytest.mark.parametrize("stated", ["patient 4711", "revoked", "", 7, ["space"], None])

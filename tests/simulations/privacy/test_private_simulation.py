@@ -11,7 +11,7 @@ import pytest
 from fl.aggregation.private import terms_of
 from fl.arrays import ArrayFile
 from fl.cli import main
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, FaultError, RunError, TaskError
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import read
@@ -19,6 +19,7 @@ from fl.privacy.audit import Audit
 from fl.privacy.cost import epsilon_of, rho_of
 from fl.privacy.terms import Terms
 from fl.runfile.population import PopulationConfig
+from fl.tasks.builtin.digits import Digits
 from fl.tasks.per_example import sums
 from simulations import Scenario, simulate
 from simulations.privacy.audit import audit
@@ -53,6 +54,22 @@ def test_both_paths_are_reproducible_and_have_the_guaranteed_noise(tmp_path, mod
         assert (found == again).all()
         assert np.sqrt(np.mean((found - without) ** 2)) == pytest.approx(promised, rel=0.05)
         assert any((tmp_path / f"{exact}1").rglob("receipt.json")) == (exact and mode == "distributed")
+
+
+@dataclasses.dataclass(frozen=True)
+class Faulty(Digits):
+    network: str = "linear"
+
+    def train_data(self, site):
+        if site.partition_id == 2:
+            raise FaultError("labels are swapped", public=True)
+        return super().train_data(site)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_fault_at_one_site_ends_the_run_on_both_paths(tmp_path, exact):
+    with pytest.raises(RunError, match="labels are swapped"):
+        simulate(Faulty(), tmp_path, sites=5, rounds=2, exact=exact, overrides={"privacy.epsilon": 4.0})
 
 
 @pytest.mark.extended
