@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.home import RESERVED
+from edge.site_file import RESERVED
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError

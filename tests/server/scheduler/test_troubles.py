@@ -117,7 +117,7 @@ def test_a_commit_whose_response_was_lost_is_not_repeated(tmp_path, monkeypatch)
             play.controller.tick()
     assert play.run(name).rounds_done == 1
     ingested = []
-    monkeypatch.setattr(loop, "publish", lambda live, run, project, records, **_: ingested.extend(records))
+    monkeypatch.setattr(loop, "publish_records", lambda live, run, project, records, **_: ingested.extend(records))
     lines = play.run(name).lines
     app.round(2)
     play.controller.tick()
