@@ -11,12 +11,13 @@ from pathlib import Path
 
 from benchmarks.link.centre import running
 from benchmarks.support.report import Row
-from fl.journal.events import RoundCommitted
+from fl.journal.event_log import load_state
 from fl.policy.templates import PRESETS
 from fl.runfile import RunConfig
 from fl.system.files import write_atomic
 from fl.system.processes.supervision import Group, program
-from server.flower import direct
+from server.flower.runs import build_app, submit_run
+from server.home import Home
 from server.registry import join_tokens
 from server.registry.registrar import Registrar
 from tests.support.centre_journals import create_journal
@@ -52,16 +53,18 @@ def _join() -> float:
             registry.close()
             (folder / "runs").mkdir()
             journal = create_journal(folder / "runs", RunConfig.from_dict(CONFIG))
-            submitted = direct.submit(centre.control, journal)
+            home = Home(folder / "server")
+            submit_run(centre.control, journal, build_app(journal), secagg=home.secagg, root=home.root)
             (folder / "site").mkdir(mode=0o700)
             write_atomic(folder / "site" / "policy.toml", PRESETS["open"])
             started = time.monotonic()
             argv = [program("fl"), "site", "run", "--home", str(folder / "site"), "--token", f"@{folder / 'token'}"]
             centre.group.start("site", argv, env=os.environ, log=folder / "site.log")
-            for record in direct.follow(centre.control, submitted, tick=lambda: _poll(centre.group)):
-                if isinstance(record.event, RoundCommitted) and record.event.round == 1:
-                    return time.monotonic() - started
-    raise AssertionError("the run ended without a round")
+            while not (state := load_state(journal)).committed_rounds:
+                assert not state.ended, "the run ended without a round"
+                _poll(centre.group)
+                time.sleep(0.05)
+            return time.monotonic() - started
 
 
 def _poll(group: Group) -> None:

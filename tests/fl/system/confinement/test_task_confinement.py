@@ -177,7 +177,7 @@ os.environ["GLOO_SOCKET_IFNAME"] = "lo"
 rank = int(not os.fork())
 torch.distributed.init_process_group("gloo", "tcp://127.0.0.1:29517", rank=rank, world_size=2)
 torch.distributed.all_reduce(total := torch.tensor(rank + 1.0))
-print("sum", total.item(), flush=True)
+print("sum %s" % total.item(), flush=True)  # in one write, because both ranks print
 os._exit(0 if rank else os.wait()[1])
 """
 
