@@ -1,6 +1,6 @@
 """The causes of failures and waits on a request's path, which code reads instead of a message's wording.
 
-The code that creates an error or a ``Reason`` states its cause. From there it travels in a field beside the text: in a
+The code that creates an error or a ``Reason`` states its cause. From there it is sent in a field beside the text: in a
 reply's record or envelope, in a journal's event, and in a column of the centre's store.
 """
 

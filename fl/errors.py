@@ -45,7 +45,7 @@ class FLError(Exception):
             itself is safe. See ``fl.disclosure``.
         code: A stable name for the cause, such as ``unknown_key``, if the class has several causes.
         key: The dotted configuration key at fault, or the key of the policy that refused.
-        cause: Set if a run, the scheduler or a report treats this error specially. Unlike ``code``, it travels with
+        cause: Set if a run, the scheduler or a report treats this error specially. Unlike ``code``, it is sent with
             the message; see ``fl.causes``.
     """
 

@@ -40,7 +40,7 @@ class EgressRecord:
         self._site = site
         self._permit = permit
         self.refusal: Reason | None = None
-        """Why the runner has refused the task, as the centre is told."""
+        """Why the runner has refused the task, as reported to the centre."""
         self.is_from_app = False
         """Whether the app wrote the reply. The output file cannot show that, because the app controls it."""
         self.release: Release | None = None

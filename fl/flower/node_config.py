@@ -1,8 +1,8 @@
 """What a site tells its tasks through Flower's ``node_config``, and the only code that knows the keys and encodings.
 
-Flower allows only scalars there, so ``task`` and ``access`` travel as encoded JSON. The entries are part of the digest
-under which a site stores a reply or an update, so neither a key nor an encoding may change. This module does not import
-Flower, because the link uses it too.
+Flower allows only scalars there, so ``task`` and ``access`` are sent as encoded JSON. The entries are part of the
+digest under which a site stores a reply or an update, so neither a key nor an encoding may change. This module does not
+import Flower, because the link uses it too.
 """
 
 from __future__ import annotations
