@@ -168,7 +168,7 @@ def test_five_thousand_events_per_second_are_ingested(store, tmp_path):
     began = time.perf_counter()
     take_all(store, journal)
     print(f"{lines / (time.perf_counter() - began):.0f} events/s over {lines}")
-    assert dataclasses.astuple(RunState.of(read(journal)).ended) == ("completed", "100 rounds")
+    assert dataclasses.astuple(RunState.of(read(journal)).ended) == ("completed", "100 rounds", None)
 
 
 def test_a_site_that_was_silent_in_two_attempts_is_missing_once(store, tmp_path):

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fl.aggregation.waiting.time_limits import written_limit_s
+from fl.causes import Cause
 from fl.journal import events
 from fl.report.summary import summarise
 from fl.runfile import RunConfig
@@ -238,12 +239,16 @@ def test_concurrent_runs_complete_with_every_healthy_site_in_every_round(tmp_pat
     joins_s = rng.uniform(0, 2 * HOUR)
     fails_s = rng.uniform(0, 12 * HOUR)
     fleet.sites[late].offline = [(0.0, joins_s)]
-    fleet.sites[faulty].offline = [(fails_s, fails_s + rng.choice([90.0, HOUR, math.inf]))]
+    outage_s = rng.choice([90.0, HOUR, math.inf])
+    fleet.sites[faulty].offline = [(fails_s, fails_s + outage_s)]
     for _ in range(4):
         random_run(fleet, rng, faulty)
     fleet.finish()
     for run in fleet.runs:
-        assert run.state.status == "completed", run.error
+        if outage_s == math.inf and run.error:  # the final figures need every site that has trained
+            assert (run.error.cause, f"{faulty} is offline" in run.error.message) == (Cause.FINAL_STEP, True)
+        else:
+            assert run.state.status == "completed", run.error
         opened_s = {one.event.round: one.clock_s for one in run.records if isinstance(one.event, events.RoundOpened)}
         for number in range(1, 5):
             excused = {faulty} if opened_s[number] >= joins_s else {faulty, late}
