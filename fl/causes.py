@@ -131,7 +131,8 @@ class Reason:
     @classmethod
     def from_site(cls, text: str, details: Mapping[str, object]) -> Reason:
         """Invert ``details`` for what a site or its task has sent. An invalid value is left out."""
-        until_s, study = details.get("until_s"), details.get("study")
+        until_s = details.get("until_s")
+        study = details.get("study")
         return cls(
             text,
             site_cause(details.get("cause")),

@@ -178,7 +178,9 @@ def _is_sum(task: Task, loss: Callable[[Any], Any], batch: Any, count: int) -> b
     def is_plainly_a_mean() -> bool:
         """Decide the usual case with two examples, because a large model takes long for a batch."""
         with contextlib.suppress(Exception):
-            single, pair, doubled = loss_of(first[:1]), loss_of(first[:2]), loss_of(first[:2], first[:2])
+            single = loss_of(first[:1])
+            pair = loss_of(first[:2])
+            doubled = loss_of(first[:2], first[:2])
             # If both examples add nothing to a sum, only its penalty is left, which does not double either.
             depends_on_examples = not math.isclose(single, pair, rel_tol=1e-3)
             return depends_on_examples and math.isclose(doubled, pair, rel_tol=1e-4)
