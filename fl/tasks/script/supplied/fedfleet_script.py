@@ -85,6 +85,8 @@ class Run:
         self.has_loop = False
         self.read_rate: float | None = None
         """The learning rate that ``setting`` last returned."""
+        self.test: Callable[[], Mapping[str, Any]] | None = None
+        self.export: Callable[..., Any] | None = None
 
 
 run = Run()
@@ -100,6 +102,8 @@ def rounds(
     examples: int,
     keep: Iterable[Any] = (),
     evaluate: Callable[[], Mapping[str, Any]] | None = None,
+    test: Callable[[], Mapping[str, Any]] | None = None,
+    export: Callable[..., Any] | None = None,
     alone: int | Iterable[int] | None = None,
 ) -> Iterator[int]:
     """Yield the numbers of the epochs to train.
@@ -116,10 +120,13 @@ def rounds(
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
             means or pairs of sums. With ``labels``, and ``logits``, ``probabilities``, ``scores`` or
             ``predictions``, the site computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays
-            with a value for each example, and name each example's patient in ``patients``.
+            with a value for each example, and name each example's patient or machine in ``groups``.
+        test: Like ``evaluate``, on other data. It is called only for the models that ``evaluate`` has chosen.
+        export: Writes ``model`` in a form that can be used; only ``fl model export`` calls it.
         alone: The epochs without a federation, as a number or a ``range``. A run counts from the start of a range.
     """
     if run.settings:
+        run.test, run.export = test, export
         epochs: Iterator[int] = _at_site("plain_loop").start(model, examples, keep, evaluate, alone, sys._getframe(1))
         return epochs
     if alone is None:
@@ -182,6 +189,8 @@ def fit(
     *arguments: Any,
     examples: int | None = None,
     evaluate: Callable[[], Mapping[str, Any]] | None = None,
+    test: Callable[[], Mapping[str, Any]] | None = None,
+    export: Callable[..., Any] | None = None,
     **options: Any,
 ) -> Any:
     """Call ``train`` of Hugging Face's ``Trainer``, or ``fit`` of Lightning's ``Trainer`` or of a Keras model.
@@ -193,6 +202,8 @@ def fit(
         *arguments: The arguments of its own method.
         examples: As for ``rounds``; by default the length of the training data.
         evaluate: As for ``rounds``; by default the library's validation data is evaluated.
+        test: As for ``rounds``.
+        export: As for ``rounds``.
         **options: The keyword arguments of its own method.
     """
     packages = packages_of(trainer)
@@ -209,6 +220,7 @@ def fit(
         return method(*arguments, **options)
     import inspect
 
+    run.test, run.export = test, export
     options = {**inspect.signature(method).bind_partial(*arguments).arguments, **options}
     return _at_site(adapter).Adapter(trainer, options).run(examples, evaluate)
 
