@@ -25,15 +25,15 @@ class OperatingPoint:
     Attributes:
         threshold: A score of at least this is positive.
         probability: The same as a probability; ``None`` if the scores are no log odds.
-        metric: The proportion for which it was chosen.
+        metric: The proportion for which it was chosen; ``None`` if it came with a model from elsewhere.
         target: The value that the run file asked for.
         achieved: The value on the validation sets; ``None`` if the sites withhold it.
     """
 
     threshold: float
     probability: float | None = None
-    metric: Literal["sensitivity", "specificity"]
-    target: float
+    metric: Literal["sensitivity", "specificity"] | None = None
+    target: float | None = None
     achieved: float | None = None
 
     def __post_init__(self) -> None:
