@@ -32,6 +32,7 @@ from fl.arrays import F64, Arrays
 from fl.data import data_warnings, tables
 from fl.data.expressions import Expression, apply
 from fl.errors import TaskError
+from fl.metrics.operating_point import OperatingPoint
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input
 from fl.predict.schema import Schema
@@ -45,12 +46,19 @@ _Columns = dict[str, F64]
 
 
 def export_analysis(
-    analysis: Analysis, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any]
+    analysis: Analysis,
+    arrays: Arrays,
+    out: Path,
+    *,
+    name: str,
+    lineage: Mapping[str, Any],
+    point: OperatingPoint | None = None,
 ) -> export_file.Exported:
     """Export the model of a built-in analysis; the arguments and errors are those of ``export_task``."""
     if not isinstance(analysis, GLM | Cox | BoostedTrees):
         raise TaskError(f"the analysis {name} has no model that can be exported")
     manifest = export_file.describe(dataclasses.replace(manifest_of(analysis, name, arrays), lineage=dict(lineage)))
+    manifest = export_file.with_operating_point(manifest, point)
     source, names = analysis.source(), [spec.name for spec in manifest.inputs]
     graph, generator = export_graphs.Graph(), seeding.generator(0, "export", "table")
     if isinstance(analysis, BoostedTrees):
