@@ -6,6 +6,7 @@ code everywhere. Its command is copied into the project's manifest, so the bundl
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import posixpath
 import re
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config import load, to_dict, unknown
 from fl.errors import ConfigError
+from fl.projects import imports
 from fl.projects.section import CodeSection
 
 if TYPE_CHECKING:
@@ -25,6 +27,11 @@ MODULE = "fedfleet_script"
 
 PROGRAMS = ".programs"
 """The directory with the console scripts, among the packages that a site has installed from its wheelhouse."""
+
+POOLED = "pooled"
+"""The module's function, and the key of ``[task]`` in which a run sends its values. No run file can set that key."""
+OWN_VALUES = "own"
+"""As the value of that key: the site trains alone, so the script computes the values from its own data."""
 
 PLACEHOLDERS = ("data", "work", "site", "epochs")
 MAX_COMMAND_CHARS = 100_000
@@ -166,7 +173,7 @@ def check_bundled(table: Mapping[str, Any], project: Manifest | None) -> None:
     """
     bundled = project.script if project else None
     name = table.get("name")
-    requested = as_table(str(name), command_of(table)) if is_script(name) else None
+    requested = as_table(str(name), command_of(without_pooled(table))) if is_script(name) else None
     if requested != bundled:
         raise ConfigError(
             "the request's script or command is not the one in its bundle",
@@ -174,6 +181,28 @@ def check_bundled(table: Mapping[str, Any], project: Manifest | None) -> None:
             public=True,
             code="script_mismatch",
         )
+
+
+def without_pooled(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request's ``[task]`` table as the run file has it. Another task's option of that name stays."""
+    return {key: value for key, value in table.items() if key != POOLED or not is_script(table.get("name"))}
+
+
+def calls_pooled(files: Mapping[str, bytes]) -> bool:
+    """Return whether a script's project may call ``pooled``. A call that this misses fails, for lack of values."""
+    sources = [source for path, source in files.items() if path.endswith(".py") and POOLED.encode() in source]
+    return any(map(_names_pooled, sources))
+
+
+def _names_pooled(source: bytes) -> bool:
+    imported = {found.name for found in imports.find(source)}
+    if f"{MODULE}.{POOLED}" in imported:
+        return True
+    nodes = list(ast.walk(imports.parse(source)))
+    if MODULE in imported and any(isinstance(node, ast.Attribute) and node.attr == POOLED for node in nodes):
+        return True
+    called = [node.func for node in nodes if isinstance(node, ast.Call)]
+    return any(isinstance(function, ast.Name) and function.id == POOLED for function in called)
 
 
 def expand(text: str, values: Mapping[str, str]) -> str:

@@ -4,7 +4,7 @@ Start at ``base``. At a site (``fl.worker``) a query turns local data into integ
 decodes the sum of all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
 """
 
-from fl.queries import baseline_comparison, intervals, placements  # noqa: F401  # registers their queries
+from fl.queries import baseline_comparison, intervals, placements, pooled_values  # noqa: F401  # registers their queries
 from fl.queries.base import Query, query_of
 from fl.queries.evaluation import Evaluation
 from fl.queries.readiness import Readiness

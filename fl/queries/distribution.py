@@ -93,7 +93,7 @@ class Distribution:
         if not self.deviation:
             return None, None
         default = LogGrid()
-        estimates = [self._value_at(rank) for share in (*RANGE_QUANTILES, *QUANTILES) for rank in self._ranks(share)]
+        estimates = [self.value_at(rank) for share in (*RANGE_QUANTILES, *QUANTILES) for rank in self._ranks(share)]
         is_above = any(math.isinf(error) for _, error in estimates)
         is_below = any(error and not value for value, error in estimates)
         linear = None if self._is_accurate() else LinearGrid.around(self.mean, self.deviation)
@@ -122,11 +122,11 @@ class Distribution:
 
     def _quantile(self, share: float) -> tuple[float, float]:
         """A quantile with linear interpolation, as in pandas, and its largest error."""
-        (low, low_error), (high, high_error) = map(self._value_at, self._ranks(share))
+        (low, low_error), (high, high_error) = map(self.value_at, self._ranks(share))
         weight = share * (self.count - 1) % 1
         return low if low == high else low * (1 - weight) + high * weight, max(low_error, high_error)
 
-    def _value_at(self, rank: int) -> tuple[float, float]:
+    def value_at(self, rank: int) -> tuple[float, float]:
         """The most accurate estimate of the value with this rank, and its largest error."""
         if not self.deviation:
             return self.mean, 0.0

@@ -88,12 +88,22 @@ class LinearGrid:
         exponent = max(math.floor(math.log10(deviation)) - 1, -323)
         return cls(centre=_rounded(mean, exponent + 2), exponent=exponent)
 
-    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
-        """The number of values in each bucket, shape ``(B,)``."""
+    @classmethod
+    def covering(cls, low: float, high: float) -> LinearGrid:
+        """A grid with 100 to 1,000 buckets from ``low`` to ``high``, which must be larger."""
+        exponent = max(math.ceil(math.log10(max(high / 2 - low / 2, 1e-320)) - math.log10(500)), -323)
+        return cls(centre=_rounded(low / 2 + high / 2, exponent), exponent=exponent)
+
+    def buckets(self, values_N: F64) -> I64:
+        """The bucket of each value, shape ``(N,)``."""
         with np.errstate(over="ignore"):
             steps_N = np.rint((values_N - self.centre) / 10.0**self.exponent)
-        place_N = self.side + np.clip(steps_N, -self.side, self.side)
-        return np.bincount(place_N.astype(np.int64), weights_N, self.size).astype(np.int64)
+        buckets_N: I64 = (self.side + np.clip(steps_N, -self.side, self.side)).astype(np.int64)
+        return buckets_N
+
+    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
+        """The number of values in each bucket, shape ``(B,)``."""
+        return np.bincount(self.buckets(values_N), weights_N, self.size).astype(np.int64)
 
     def estimate(self, bucket: int) -> tuple[float, float]:
         """The value that represents a bucket, and its largest absolute error."""

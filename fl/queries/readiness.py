@@ -9,10 +9,12 @@ from typing import Any, Protocol
 import numpy as np
 
 from fl.config import to_dict
+from fl.data import data_warnings
 from fl.protocol.texts import FAULTS, PROBLEMS
 from fl.queries import suppression
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site, Task
+from fl.tasks.script import pooled_calls
 
 
 class _Minimums(Protocol):
@@ -52,6 +54,8 @@ class Readiness:
             report["criteria"] = len(survey._excluded)
         if site.access.min_cell > 1:
             report["min_cell"] = site.access.min_cell
+        if isinstance(task, pooled_calls.Pooling) and not (too_few or data_warnings.hides_records()):
+            report |= _pooling_report(task.pooling_progress(site))
         if self.with_numbers and not too_few and not (survey.unreadable and site.access.min_cell > 1):
             survey = suppression.suppress_survey(survey, site.access.min_cell)
             missing = {name: int(np.isnan(values).sum()) for name, values in survey.values.items()}
@@ -63,3 +67,10 @@ class Readiness:
     def read(report: Mapping[str, Any]) -> dict[str, Any]:
         """Extract the counts from the report of a site that is ready."""
         return {key: report[key] for key in ("rows", "people", "missing") if report.get(key) is not None}
+
+
+def _pooling_report(progress: pooled_calls.Progress) -> dict[str, Any]:
+    """Describe a script's next call of ``pooled``; nothing if it makes none."""
+    if not (progress.call or progress.labels):
+        return {}
+    return {pooled_calls.REPORT_KEY: {"call": progress.call and to_dict(progress.call), "labels": progress.labels}}

@@ -96,7 +96,10 @@ class Statistics(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        survey, min_cell = _survey(task, site, self.columns), suppression.min_cell_of(site)
+        return self.encode(_survey(task, site, self.columns), suppression.min_cell_of(site))
+
+    def encode(self, survey: Survey, min_cell: int) -> I64:
+        """Return the answer for a survey whose small counts are suppressed."""
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for column in self.columns:
             known_N = _known(survey, column.name)
@@ -262,7 +265,10 @@ class Refinement(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        survey, min_cell = _survey(task, site, self.columns), suppression.min_cell_of(site)
+        return self.encode(_survey(task, site, self.columns), suppression.min_cell_of(site))
+
+    def encode(self, survey: Survey, min_cell: int) -> I64:
+        """As ``Statistics.encode``."""
         parts = [np.array(self.head(survey.rows, survey.people), np.int64)]
         for window in self.windows:
             known_N = _known(survey, window.column)

@@ -14,12 +14,14 @@ from typing import Any
 from fl.arrays import ArrayFile
 from fl.data.scaling import is_constant
 from fl.errors import JournalError, RunError
+from fl.projects.script import OWN_VALUES, POOLED
+from fl.queries.pooled_estimates import is_entry
 from fl.runfile import DataSection
 
 HEADER = "fedfleet.task"
 """Key in the header of a model's file; its value is JSON."""
-KEYS = frozenset({"scale", "shares", "categories", "split_categories", "classes", "target_mean", "target_std"})
-"""The keys of ``[task]`` that a model file may override."""
+KEYS = frozenset({"scale", "shares", "categories", "split_categories", "classes", "target_mean", "target_std", POOLED})
+"""The keys of ``[task]`` that a model file may override. ``pooled_values`` computes the last, for a script."""
 
 
 def from_moments(
@@ -87,6 +89,11 @@ def from_moments(
     return overrides
 
 
+def with_own_values(agreed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the overrides with which a script's calls of ``pooled`` get its site's own values."""
+    return {key: OWN_VALUES if key == POOLED else value for key, value in agreed.items()}
+
+
 def as_header(agreed: Mapping[str, Any]) -> dict[str, str]:
     """Return the header fields that store the overrides in a model file; empty if there are none."""
     return {HEADER: json.dumps(agreed, sort_keys=True)} if agreed else {}
@@ -102,9 +109,14 @@ def of_model(model: ArrayFile) -> dict[str, Any]:
         overrides = json.loads(model.metadata.get(HEADER, "{}"))
     except (ValueError, TypeError, RecursionError):
         overrides = None
-    if not isinstance(overrides, dict) or not overrides.keys() <= KEYS:
+    if not isinstance(overrides, dict) or not overrides.keys() <= KEYS or not _has_valid_calls(overrides):
         raise JournalError(f"{model.path}: {HEADER} in its header is invalid", hint="fl model download")
     return overrides
+
+
+def _has_valid_calls(overrides: Mapping[str, Any]) -> bool:
+    calls = overrides.get(POOLED, {})
+    return isinstance(calls, dict) and all(map(is_entry, calls.values()))
 
 
 def _scale(column: Mapping[str, Any]) -> list[float]:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from fl.config.fields import field_values
 from fl.config.task_specs import spec_of
 from fl.data.holdout import Holdout
+from fl.projects.script import without_pooled
 
 DEFAULT_MIN_CELL = 5
 """The output control that an approval binds if its request, such as a description, stated none."""
@@ -92,7 +93,7 @@ class Scope:
 
 
 def task_settings(task: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a ``[task]`` table without the pooled statistics that ``fl.workflows.standardisation`` adds to it.
+    """Return a ``[task]`` table without the pooled statistics that ``fl.workflows.standardisation`` describes.
 
     They are recognised by name and shape, so that a custom task's option of the same name stays in the scope.
     The values in ``split_categories`` count as categories, because the site compares its records with both.
@@ -103,7 +104,7 @@ def task_settings(task: Mapping[str, Any]) -> dict[str, Any]:
             return all(isinstance(numbers, list) and all(map(_is_number, numbers)) for numbers in value.values())
         return key in ("target_mean", "target_std") and _is_number(value)
 
-    settings = {key: value for key, value in task.items() if not is_statistic(key, value)}
+    settings = {key: value for key, value in without_pooled(task).items() if not is_statistic(key, value)}
     for entry in settings.pop("split_categories", ()) if spec_of(task).has_split_categories else ():
         categories = settings["categories"] = dict(settings.get("categories", {}))
         for column, values in entry.items():

@@ -20,6 +20,7 @@ from fl.system.standalone import fedfleet_generators
 from fl.tasks.base import Task
 from fl.tasks.interface.site import Site
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.script.pooling import Pooled
 from fl.tasks.script.supplied import fedfleet_script
 from fl.tasks.trainer import rank_processes
 
@@ -38,6 +39,8 @@ class LocatedScript(Command, Task):
     file: str = dataclasses.field(default="", init=False)
     """The script's path in the project."""
     project: Path = dataclasses.field(default=Path(), init=False)
+    pooled: Pooled = dataclasses.field(default_factory=dict, init=False, repr=False)
+    """What the script's calls of ``pooled`` get."""
 
     @property
     def command(self) -> Command:
@@ -58,6 +61,8 @@ class Launch:
     """The variables to add to this process's own."""
     ranks: int | None
     """The most processes that torchrun may start, or ``ALL_GPUS``; ``None`` without torchrun."""
+    pooled: Pooled = dataclasses.field(default_factory=dict, compare=False, repr=False)
+    """Not compared, because a process that waits for further values can continue with them."""
 
     def command_line(self) -> list[str]:
         """Return the command."""
@@ -78,7 +83,7 @@ def settings_of(training: TrainingConfig, site: Site, *, number: int = 0, seed: 
     }
 
 
-def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launch:
+def launch_of(command: Command, path: str, directory: Path, site: Site, pooled: Pooled) -> Launch:
     """Return how a site starts a script of the project in ``directory``.
 
     Raises:
@@ -110,6 +115,7 @@ def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launc
         directory=directory,
         variables=variables,
         ranks=rank_processes.allowed_size() if command.torchrun else None,
+        pooled=pooled,
     )
 
 

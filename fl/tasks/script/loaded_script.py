@@ -44,8 +44,13 @@ class Processes:
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
-    def lending(self, launch: Launch, place: Place, data: Path | None, *, is_new: bool) -> Iterator[ScriptProcess]:
-        """Yield the script's process. With ``is_new``, it still has the model that the script built."""
+    def lending(
+        self, launch: Launch, place: Place, data: Path | None, *, is_new: bool, may_pause: bool = False
+    ) -> Iterator[ScriptProcess]:
+        """Yield the script's process. With ``is_new``, it still has the model that the script built.
+
+        With ``may_pause``, it may wait in a call of ``pooled`` instead of its loop.
+        """
         if place.assign_gpus:
             launch = place.assign_gpus(launch)
         entry = self._take(launch, is_new=is_new)
@@ -59,7 +64,8 @@ class Processes:
         try:
             if not entry.process.is_ready:
                 with timed("loading"):
-                    entry.process.start()
+                    entry.process.launch = launch
+                    entry.process.start(may_pause=may_pause)
             yield entry.process
             stays = place.may_stay
         finally:
@@ -78,6 +84,7 @@ class Processes:
             return None
         process = entry.process
         is_usable = process.is_running and process.launch == launch and not (is_new and process.has_global_model)
+        is_usable = is_usable and process.calls.agree_with(launch.pooled)
         if is_usable and entry.files and (path := entry.files.changed()):
             log.info("starting the script again, because %s has changed", path)
             is_usable = False

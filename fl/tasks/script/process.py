@@ -1,7 +1,8 @@
 """Starts a script, passes orders to its ranks, and notices when it fails or ends.
 
 Each launcher and each rank connects to a Unix socket in a private directory. A launcher sends only an exception.
-Closing its connection makes its watchdog kill its session, which also happens if this process is killed.
+Each call of ``pooled`` connects too. Closing a launcher's connection makes its watchdog kill its session, which also
+happens if this process is killed.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from fl.tasks.interface.opt_in import MAX_WEIGHT
 from fl.tasks.script import failures
 from fl.tasks.script.command import Launch
 from fl.tasks.script.messages import POLL_S, Allocate, Array, ClosedError, Connection, Message, is_shape, malformed
+from fl.tasks.script.pooling import Calls
 from fl.tasks.script.supplied import fedfleet_script
 
 MAX_RANKS = 1024
@@ -98,6 +100,7 @@ class ScriptProcess:
         log: The file to which its output is appended; by default it shares this process's output.
 
     Attributes:
+        calls: Its calls of ``pooled``.
         is_ready: Whether the script has reached its loop.
         has_global_model: Whether an order has replaced the model that the script built.
         held_state: Identifies the state that the process has: empty before any training, and ``None`` if unknown.
@@ -111,7 +114,11 @@ class ScriptProcess:
         self.has_global_model = False
         self.held_state: bytes | None = b""
         self.data_version: str | None = None
+        self.calls = Calls()
         self._log = log
+        self._listening = contextlib.ExitStack()
+        self._listener: socket.socket | None = None
+        self._num_ranks = 1
         self._launchers: list[Connection] = []
         self._ranks: dict[int, Connection] = {}
         self._accepted: list[Connection] = []
@@ -120,18 +127,31 @@ class ScriptProcess:
         self._is_waiting = False
         self.is_ready = False
 
-    def start(self) -> None:
-        """Start the script, and wait until it reaches its loop.
+    def start(self, *, may_pause: bool = False) -> None:
+        """Start the script, or continue a paused one, and wait until it reaches its loop.
+
+        Args:
+            may_pause: Whether to return also when it calls ``pooled`` with a name for which the launch has no values.
 
         Raises:
             Exception: The script's own, or a ``TaskError`` if it ends without one.
         """
-        self._temporary = Path(tempfile.mkdtemp(prefix="fl-"))
-        with _listening(self._temporary / "socket") as listener:
+        if self._listener is None:
+            self._temporary = Path(tempfile.mkdtemp(prefix="fl-"))
+            self._listener = self._listening.enter_context(_listening(self._temporary / "socket"))
             self._spawn(self._temporary)
-            self.description = self._await_ranks(listener)
-        self.is_ready = True
+        self._is_waiting = False
+        try:
+            self.calls.resume(self.launch.pooled, may_pause=may_pause)
+            while not self.calls.is_paused and len(self._ranks) < self._num_ranks:
+                if self._readable([self._listener]):
+                    self._accept(self._listener, may_pause=may_pause)
+        except ClosedError:
+            self._explain_end()
         self._is_waiting = True
+        if not self.calls.is_paused:
+            self._listening.close()
+            self.is_ready = True
 
     @property
     def is_running(self) -> bool:
@@ -189,6 +209,7 @@ class ScriptProcess:
         """End all processes of the script, and delete its temporary files. One that waits may clean up first."""
         if self._is_waiting and self._process:
             self._is_waiting = False
+            self.calls.end()
             for connection in self._ranks.values():
                 connection.close()
             _await_end(self._process)
@@ -198,6 +219,7 @@ class ScriptProcess:
         if self._process:
             self._process.wait()
             self._process = None
+        self._listening.close()
         if self._temporary:
             with contextlib.suppress(OSError):
                 remove_tree(self._temporary)
@@ -230,29 +252,26 @@ class ScriptProcess:
                 preexec_fn=confine,  # it makes two system calls, and takes no lock
             )
 
-    def _await_ranks(self, listener: socket.socket) -> Description:
-        description = None
-        size = 1
-        while description is None or len(self._ranks) < size:
-            if not self._readable([listener]):
-                continue
-            connection = Connection(listener.accept()[0], self._check)
-            self._accepted.append(connection)
-            try:
-                message = connection.receive()
-            except ClosedError:
-                self._explain_end()
-            if message.header.get("kind") == "launcher":
-                self._launchers.append(connection)
-                continue
-            rank = message.field("rank", int)
-            size = message.field("size", int)
-            if not 0 <= rank < size <= MAX_RANKS or rank in self._ranks:
-                raise malformed()
-            self._ranks[rank] = connection
-            if rank == 0:
-                description = Description.of(message)
-        return description
+    def _accept(self, listener: socket.socket, *, may_pause: bool) -> None:
+        """Take the next connection: that of a launcher, of a call of ``pooled``, or of a rank that has its loop."""
+        connection = Connection(listener.accept()[0], self._check)
+        self._accepted.append(connection)
+        message = connection.receive()
+        kind = message.header.get("kind")
+        if kind == "launcher":
+            self._launchers.append(connection)
+            return
+        if kind == "pooled":
+            self.calls.answer(connection, message, self.launch.pooled, may_pause=may_pause)
+            return
+        rank = message.field("rank", int)
+        size = message.field("size", int)
+        if not 0 <= rank < size <= MAX_RANKS or rank in self._ranks or (self._ranks and size != self._num_ranks):
+            raise malformed()
+        self._num_ranks = size
+        self._ranks[rank] = connection
+        if rank == 0:
+            self.description = Description.of(message)
 
     def _readable(self, sources: list[Connection] | list[socket.socket]) -> list[Connection]:
         """Wait briefly for some sources. If all are silent, check that the script is still running."""

@@ -9,13 +9,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
-from fl.config import load
+from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.projects import collection, manifest, script
 from fl.projects.script import ScriptCode
 from fl.tasks.base import Site
 from fl.tasks.data.survey import Survey
 from fl.tasks.script.command import LocatedScript
+from fl.tasks.script.pooled_calls import Progress
 from fl.tasks.script.trainer import ScriptTrainer
 from fl.tasks.user_code.outline import Outline, of_source
 
@@ -34,7 +35,8 @@ class Script(LocatedScript):
             ConfigError: If an option is invalid, or the bundle has another command.
             TaskError: If the script is missing.
         """
-        task = load(cls, script.normalised({**options, "name": name}, with_name=False), table="task")
+        table = script.without_pooled({**options, "name": name})
+        task = load(cls, script.normalised(table, with_name=False), table="task")
         if directory is None:
             directory = _bundle_directory()
             script.check_bundled({**options, "name": name}, manifest.of_directory(directory))
@@ -43,7 +45,13 @@ class Script(LocatedScript):
             raise TaskError(f"task.name is {file}, but there is no such file in {directory}")
         object.__setattr__(task, "file", file)
         object.__setattr__(task, "project", directory.absolute())
+        object.__setattr__(task, "pooled", options.get(script.POOLED, {}))
         return task
+
+    def with_options(self, options: Mapping[str, Any]) -> Script:
+        """Return a copy with other options, such as a model's pooled values."""
+        name = script.name_of(self.file)
+        return self.create(name, {**to_dict(self), script.POOLED: self.pooled, **options}, self.project)
 
     @functools.cached_property
     def _outline(self) -> Outline:
@@ -73,8 +81,17 @@ class Script(LocatedScript):
         self.model()
 
     def survey(self, site: Site) -> Survey:
-        """Return the stated number of training examples, which is all that the site knows."""
-        return Survey(rows=ScriptTrainer(self).stated_count(site))
+        """Return the stated number of training examples, or the rows of a call of ``pooled`` without values."""
+        trainer = ScriptTrainer(self)
+        with trainer.request():
+            data = trainer.pooling_progress(site).data
+            if data is None:
+                return Survey(rows=trainer.stated_count(site))
+        return Survey(rows=len(data.people_N), people=data.num_people)
+
+    def pooling_progress(self, site: Site) -> Progress:
+        """See ``Pooling``."""
+        return ScriptTrainer(self).pooling_progress(site)
 
 
 def _bundle_directory() -> Path:

@@ -20,6 +20,7 @@ from fl.tasks.interface.trainer import Feature, Obstacle, Trainer, Work
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.script import command, evaluation, gpu, loaded_script, orders, states
 from fl.tasks.script.messages import Message, malformed
+from fl.tasks.script.pooled_calls import Progress
 from fl.tasks.script.process import Description, ScriptProcess, StartAgainError
 
 TRAINED = ".fedfleet-trained"
@@ -68,6 +69,11 @@ class ScriptTrainer(Trainer):
     def stated_count(self, site: Site) -> int:
         with self._script(site) as script:
             return script.description.examples
+
+    def pooling_progress(self, site: Site) -> Progress:
+        """Run the script up to its first call of ``pooled`` without values, or else up to its loop."""
+        with self._script(site, may_pause=True) as script:
+            return script.calls.progress
 
     def stated_classes(self, site: Site, training: TrainingConfig) -> int:
         with self._script(site) as script:
@@ -195,10 +201,10 @@ class ScriptTrainer(Trainer):
         raise malformed()
 
     @contextlib.contextmanager
-    def _script(self, site: Site, *, is_new: bool = False) -> Iterator[ScriptProcess]:
+    def _script(self, site: Site, *, is_new: bool = False, may_pause: bool = False) -> Iterator[ScriptProcess]:
         place = loaded_script.place_of(self.task.project)
-        launch = command.launch_of(self.task.command, self.task.file, place.directory, site)
-        with place.processes.lending(launch, place, site.data_dir, is_new=is_new) as script:
+        launch = command.launch_of(self.task.command, self.task.file, place.directory, site, self.task.pooled)
+        with place.processes.lending(launch, place, site.data_dir, is_new=is_new, may_pause=may_pause) as script:
             yield script
 
     def _directories(self, site: Site) -> list[Path]:

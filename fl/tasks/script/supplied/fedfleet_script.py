@@ -3,28 +3,43 @@
     for epoch in rounds(model, examples=len(train), keep=[optimiser], evaluate=validate, alone=args.epochs):
         train_one_epoch(model, loader, optimiser)
 
-``fit`` does the same for the trainers of Hugging Face, Lightning and Keras. This file needs Python 3.8, and the
-script's own NumPy or torch. Do not edit it: each site supplies its own copy, and the package ``fedfleet_site``.
+``fit`` does the same for the trainers of Hugging Face, Lightning and Keras, and ``pooled`` gives statistics of all
+sites' data for preprocessing. This file needs Python 3.8, and the script's own NumPy or torch. Do not edit it: each
+site supplies its own copy, and the package ``fedfleet_site``.
 """
 
 from __future__ import annotations
 
 import ctypes
+import hashlib
 import importlib
 import itertools
 import json
 import numbers
 import os
+import re
 import struct
 import sys
-from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple
+import warnings
+from typing import Any, Callable, Dict, Iterable, Iterator, Mapping, NamedTuple
 
-__all__ = ["fit", "load", "report", "rounds", "setting", "stream"]
+__all__ = ["fit", "load", "pooled", "report", "rounds", "setting", "stream"]
 
 SETTINGS_VARIABLE = "FEDFLEET_SCRIPT_SETTINGS"
 SOCKET_VARIABLE = "FEDFLEET_SCRIPT_SOCKET"
 PIPELINE_SEED_VARIABLE = "FEDFLEET_SCRIPT_PIPELINE_SEED"
 LENGTH = struct.Struct("<Q")
+
+STATISTICS = {
+    "sum": ("sum",),
+    "mean_and_std": ("mean", "std"),
+    "median": ("median",),
+    "quantiles": ("quantiles",),
+    "counts": ("counts",),
+}
+"""The arrays that ``pooled`` takes, and the values that each gives."""
+POOLED_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_ -]{0,62}")
+MAX_POOLED_COLUMNS = 5000
 
 PROBLEMS = {
     "model": "rounds needs a torch module, a built Keras model, or a dictionary of floating-point arrays",
@@ -64,6 +79,19 @@ PROBLEMS = {
     "limits": "the data has no length, so max_steps and max_epochs are ambiguous; set only one of them",
     "version": "this library cannot continue between rounds; use Transformers 4.46, Lightning 2, Keras 3 or later",
     "file": "the file does not match the model",
+    "pooled_name": "each call of pooled needs a name of its own, of up to 63 letters, digits, spaces, _ and -",
+    "pooled_late": "the script calls pooled after its loop has begun; call it before rounds or fit",
+    "pooled_nothing": "pooled needs an array for sum, mean_and_std, median, quantiles or counts",
+    "pooled_rows": "the arrays and groups of a call of pooled differ in length; give each a row for each example",
+    "pooled_axis": "column_axis of pooled must be an axis after the first, which has the rows",
+    "pooled_columns": f"pooled takes 1 to {MAX_POOLED_COLUMNS:,} columns or counts; set column_axis, or split the call",
+    "pooled_numbers": "pooled got a column that does not consist of numbers; encode it, or pass it as counts",
+    "pooled_infinite": "pooled got an infinite value; replace it with NaN, which is a missing value",
+    "pooled_q": "quantiles needs q, with shares above 0 and below 1; there are no minima or maxima",
+    "pooled_classes": "counts needs classes, a list of distinct numbers or strings that is the same at all sites",
+    "pooled_groups": "groups of pooled must have one identifier for each row, and none may be missing",
+    "pooled_other": "this call of pooled has other statistics, columns or classes than the run's; "
+    "list the columns and classes in the script, and do not derive them from a site's data",
 }
 """Only these texts leave a site."""
 
@@ -178,6 +206,48 @@ def setting(name: str, *, alone: Any = None) -> Any:
     return alone if value is None else value
 
 
+def pooled(
+    name: str,
+    *,
+    sum: Any = None,
+    mean_and_std: Any = None,
+    median: Any = None,
+    quantiles: Any = None,
+    q: float | Iterable[float] | None = None,
+    counts: Any = None,
+    classes: Iterable[Any] | None = None,
+    groups: Any = None,
+    column_axis: int = -1,
+) -> Pooled:
+    """Return statistics of each column over all sites' training data. Call it before the loop; it needs NumPy.
+
+        fill = pooled("fill", median=X)
+        X = np.where(np.isnan(X), fill.median, X)
+        scale = pooled("scale", mean_and_std=X)
+        X = (X - scale.mean) / scale.scale
+
+    The values are computed once, and stored with the model. A script that trains alone gets those of its own data.
+    Each statistic takes an array, a tensor or a table, with a row for each training example. NaN is a missing value.
+
+    Args:
+        name: Identifies the call in the run's report, and in the result of ``load``.
+        sum: Gives ``sum``.
+        mean_and_std: Gives ``mean``, the sample standard deviation ``std``, and ``scale``.
+        median: Gives ``median``.
+        quantiles: Gives ``quantiles``, with linear interpolation.
+        q: Their shares, as for ``numpy.quantile``.
+        counts: Gives ``counts``, with an entry for each of ``classes``. Other values are not counted.
+        classes: The same list at all sites.
+        groups: The patient or machine of each row, so that the minimum counts apply to those.
+        column_axis: The axis of the columns, such as 1 for torch's channels. All other axes are pooled.
+    """
+    arrays = {"sum": sum, "mean_and_std": mean_and_std, "median": median, "quantiles": quantiles, "counts": counts}
+    given = {statistic: array for statistic, array in arrays.items() if array is not None}
+    call = PooledCall(name, given, q, classes, groups, column_axis)
+    values: Pooled = _at_site("pooling").values_of(call) if run.settings else call.own_values()
+    return values
+
+
 def report(**metrics: Any) -> None:
     """Report means over the training examples, as in ``report(loss=0.3)``. The last values of a round count."""
     for name, value in metrics.items():
@@ -225,9 +295,13 @@ def fit(
     return _at_site(adapter).Adapter(trainer, options).run(examples, evaluate)
 
 
-def load(model: Any, path: str | os.PathLike[str]) -> None:
-    """Load a run's ``model.safetensors`` into a model of any kind that ``rounds`` takes or ``fit`` trains."""
-    blocks = _read_safetensors(path)
+def load(model: Any, path: str | os.PathLike[str]) -> Loaded:
+    """Load a run's ``model.safetensors`` into a model of any kind that ``rounds`` takes or ``fit`` trains.
+
+    Returns:
+        The model's pooled values by name, as NumPy arrays, and its threshold.
+    """
+    blocks, metadata = _read_safetensors(path)
     if hasattr(model, "configure_model"):  # Lightning's place for building layers
         model.configure_model()
     weights = Weights(model)
@@ -238,21 +312,328 @@ def load(model: Any, path: str | os.PathLike[str]) -> None:
         if shapes.get(name) != shape or name not in weights.shared:
             raise UsageError("file", name)
     weights.write(blocks)
+    return Loaded(metadata)
 
 
-def _read_safetensors(path: str | os.PathLike[str]) -> dict[str, Block]:
+class Loaded(Dict[str, "Pooled"]):
+    """A model's pooled values, by the names of their calls.
+
+    Attributes:
+        threshold: The score from which the model predicts the second class; ``None`` if the run has chosen none.
+        probability: The same as a probability; ``None`` also if the scores are no log odds.
+    """
+
+    def __init__(self, metadata: Mapping[str, str]) -> None:
+        stored = json.loads(metadata.get("fedfleet.task", "{}")).get("pooled", {})
+        for name, entry in stored.items():
+            self[name] = Pooled(entry["values"], entry["errors"], entry.get("labels", {}))
+        operating_point = json.loads(metadata.get("fedfleet.operating_point", "{}"))
+        self.threshold: float | None = operating_point.get("threshold")
+        self.probability: float | None = operating_point.get("probability")
+
+
+def _read_safetensors(path: str | os.PathLike[str]) -> tuple[dict[str, Block], dict[str, str]]:
     blocks = {}
     with open(path, "rb") as file:
         (header_bytes,) = LENGTH.unpack(file.read(LENGTH.size))
         header = json.loads(file.read(header_bytes))
-        header.pop("__metadata__", None)
+        metadata = header.pop("__metadata__", None) or {}
         for name, entry in header.items():
             if entry["dtype"] != "F32":
                 raise UsageError("file", f"{name} is not float32")
             start, stop = entry["data_offsets"]
             file.seek(LENGTH.size + header_bytes + start)
             blocks[name] = Block("float32", entry["shape"], bytearray(file.read(stop - start)))
-    return blocks
+    return blocks, metadata
+
+
+# ---- pooled values ----
+# Shape letters: N rows, V values of a column (several for each row of windows), C columns.
+
+
+class Pooled:
+    """The values of a call of ``pooled``, each as an attribute. A value that the data does not allow is NaN.
+
+    They have the type of their array, and broadcast against it. The axis of ``q`` is first, that of ``classes`` last.
+
+    Attributes:
+        scale: ``std``, or 1 for a constant column, so that it can be divided by.
+        error: By the name of a value, how far it can be from that of the pooled records.
+        columns: By the name of a value, the names of its table's columns.
+        classes: Those of ``counts``, as text.
+    """
+
+    sum: Any
+    mean: Any
+    std: Any
+    scale: Any
+    median: Any
+    quantiles: Any
+    counts: Any
+
+    def __init__(
+        self,
+        values: Mapping[str, Any],
+        errors: Mapping[str, Any],
+        labels: Mapping[str, Any],
+        convert: Callable[[str, Any], Any] = lambda _, array: array[()],
+    ) -> None:
+        import numpy as np
+
+        arrays = {name: np.array(value, "float64") for name, value in values.items()}
+        if "std" in arrays:
+            is_constant = arrays["std"] <= 1e-12 * np.abs(arrays["mean"])
+            arrays["scale"] = np.where(is_constant, 1.0, arrays["std"])
+        for name, array in arrays.items():
+            setattr(self, name, convert("std" if name == "scale" else name, array))
+        self.error = {name: convert(name, np.array(error, "float64")) for name, error in errors.items()}
+        self.columns: dict[str, list[str]] = labels.get("columns", {})
+        self.classes: list[str] = labels.get("classes", [])
+
+    def __repr__(self) -> str:
+        return f"Pooled({', '.join(f'{name}={getattr(self, name)!r}' for name in self.error)})"
+
+
+class PooledCall:
+    """The checked arguments of ``pooled``."""
+
+    def __init__(self, name: str, arrays: dict[str, Any], q: Any, classes: Any, groups: Any, column_axis: int) -> None:
+        import numpy as np
+
+        if not (isinstance(name, str) and POOLED_NAME.fullmatch(name)):
+            raise UsageError("pooled_name")
+        if not arrays:
+            raise UsageError("pooled_nothing", name)
+        self.name = name
+        self.groups = groups
+        self._arrays = arrays
+        self._column_axis = column_axis
+        self._shapes = {statistic: self._shape_of(array) for statistic, array in arrays.items()}
+        lengths = {shape[:1] for shape in self._shapes.values()}
+        if groups is not None:
+            lengths.add(self._shape_of(groups)[:1])
+        if len(lengths) > 1 or () in lengths:
+            raise UsageError("pooled_rows", name)
+        (self.num_rows,) = lengths.pop()
+        self._q = self._checked_shares(q)
+        self._has_q_axis = np.ndim(q) > 0
+        self._classes = self._checked_classes(classes)
+        for statistic in arrays:
+            size = int(np.prod(self._column_shape(statistic))) * (len(self._classes) if statistic == "counts" else 1)
+            if self.num_rows and not 1 <= size <= MAX_POOLED_COLUMNS:
+                raise UsageError("pooled_columns", f"{name}, {statistic}")
+
+    def _shape_of(self, array: Any) -> tuple[int, ...]:
+        import numpy as np
+
+        try:
+            return tuple(map(int, array.shape if hasattr(array, "shape") else np.shape(array)))
+        except (TypeError, ValueError):
+            raise UsageError("pooled_rows", self.name) from None
+
+    def _checked_shares(self, q: Any) -> list[float]:
+        import numpy as np
+
+        try:
+            shares = [] if q is None else [float(share) for share in (q if np.ndim(q) else [q])]
+        except (TypeError, ValueError):
+            raise UsageError("pooled_q", self.name) from None
+        if bool(shares) != ("quantiles" in self._arrays) or not all(0 < share < 1 for share in shares):
+            raise UsageError("pooled_q", self.name)
+        return shares
+
+    def _checked_classes(self, classes: Any) -> list[Any]:
+        if (classes is not None) != ("counts" in self._arrays) or isinstance(classes, (str, set, frozenset)):
+            raise UsageError("pooled_classes", self.name)
+        try:
+            listed = [] if classes is None else [it.item() if hasattr(it, "item") else it for it in classes]
+        except (TypeError, ValueError, RuntimeError):
+            raise UsageError("pooled_classes", self.name) from None
+        are_plain = all(isinstance(it, (str, numbers.Real)) and not _is_missing(it) for it in listed)
+        is_empty = classes is not None and self.num_rows and not listed
+        if not are_plain or is_empty or len(set(listed)) < len(listed):
+            raise UsageError("pooled_classes", self.name)
+        return listed
+
+    def _axis(self, statistic: str) -> int | None:
+        num_axes = len(self._shapes[statistic])
+        if num_axes == 1:
+            return None
+        if not (isinstance(self._column_axis, numbers.Integral) and 0 < abs(self._column_axis) < num_axes):
+            raise UsageError("pooled_axis", self.name)
+        return int(self._column_axis) % num_axes
+
+    def _column_shape(self, statistic: str) -> list[int]:
+        """Return the shape in which a value for each column broadcasts against the array."""
+        axis = self._axis(statistic)
+        if axis is None:
+            return []
+        num_columns, *later = self._shapes[statistic][axis:]
+        return [num_columns] if statistic == "counts" else [num_columns] + [1] * len(later)
+
+    def _source(self, statistic: str) -> str:
+        if statistic == "counts":
+            return statistic
+        return next(other for other, array in self._arrays.items() if array is self._arrays[statistic])
+
+    def sources(self) -> list[str]:
+        """Return the first statistic of each distinct array."""
+        return sorted(set(map(self._source, self._arrays)))
+
+    def _column_names(self, statistic: str) -> list[str]:
+        return [str(column) for column in getattr(self._arrays[statistic], "columns", ())]
+
+    def _class_names(self) -> list[str]:
+        """A class is the same as 1, 1.0 and True, because a missing value changes the type of a site's column."""
+        return [str(it if isinstance(it, str) or it % 1 else int(it)) for it in self._classes]
+
+    def labels(self) -> dict[str, Any]:
+        """Return the names of the columns, by the name of a value, and those of the classes."""
+        names = {statistic: self._column_names(statistic) for statistic in self._arrays}
+        columns = {
+            value: names[statistic] for statistic in names for value in STATISTICS[statistic] if names[statistic]
+        }
+        return {"columns": columns, "classes": self._class_names()}
+
+    def description(self) -> dict[str, Any]:
+        """Return what must be the same at all sites. Names may come from the records, so it has only their digest."""
+        arrays = []
+        is_grouped = self.groups is not None
+        for statistic in self._arrays:
+            classes = self._class_names() if statistic == "counts" else []
+            names = [self._column_names(statistic), classes]
+            argument = {
+                "statistic": statistic,
+                "shape": self._column_shape(statistic),
+                "digest": hashlib.sha256(json.dumps(names).encode()).hexdigest()[:8] if any(names) else "",
+                "source": self._source(statistic),
+                "num_classes": len(classes),
+            }
+            arrays.append(argument)
+            is_grouped = is_grouped or len(self._shapes[statistic]) > 2
+        shares = {"q": self._q, "has_q_axis": self._has_q_axis}
+        return {"name": self.name, "arrays": arrays, "is_grouped": is_grouped, **shares}
+
+    def columns_of(self, statistic: str) -> Any:
+        """Return an array as float64, shape ``(C, V)``. A class is its index, and any other value the next index."""
+        import numpy as np
+
+        array = self._arrays[statistic]
+        values = self._class_indices(array) if statistic == "counts" else self._numbers(array, statistic)
+        axis = self._axis(statistic)
+        values = values[None] if axis is None else np.moveaxis(values, axis, 0)
+        return np.ascontiguousarray(values).reshape(len(values), int(np.prod(values.shape[1:])))
+
+    def _numbers(self, array: Any, statistic: str) -> Any:
+        import numpy as np
+
+        values = _as_numpy(array)
+        try:
+            if values.dtype.kind == "O":
+                flat = [np.nan if _is_missing(value) else value for value in values.reshape(-1).tolist()]
+                values = np.array(flat, "float64").reshape(values.shape)
+            if values.dtype.kind not in "biuf" or values.shape != self._shapes[statistic]:
+                raise TypeError(values.dtype)
+        except (TypeError, ValueError):  # their messages quote a value
+            raise UsageError("pooled_numbers", f"{self.name}, {statistic}") from None
+        if np.isinf(values).any():
+            raise UsageError("pooled_infinite", f"{self.name}, {statistic}")
+        return values.astype("float64", copy=False)
+
+    def _class_indices(self, array: Any) -> Any:
+        import numpy as np
+
+        values = _as_numpy(array)
+        indices = {listed: index for index, listed in enumerate(self._classes)}
+        try:
+            flat = [np.nan if _is_missing(it) else indices.get(it, len(indices)) for it in values.reshape(-1).tolist()]
+        except (TypeError, ValueError):
+            raise UsageError("pooled_classes", self.name) from None
+        return np.array(flat, "float64").reshape(values.shape)
+
+    def people(self) -> Any:
+        """Return the person of each row as a number from 0, shape ``(N,)``."""
+        import numpy as np
+
+        if self.groups is None:
+            return np.arange(self.num_rows, dtype="int64")
+        groups_N = _as_numpy(self.groups)
+        if groups_N.ndim != 1 or any(map(_is_missing, groups_N.tolist())):
+            raise UsageError("pooled_groups", self.name)
+        indices: dict[Any, int] = {}
+        return np.array([indices.setdefault(group, len(indices)) for group in groups_N.tolist()], "int64")
+
+    def own_values(self) -> Pooled:
+        """Return the exact values of this process's data."""
+        import numpy as np
+
+        self.people()  # so that a script fails alone as it would at a site
+        values: dict[str, Any] = {}
+        for statistic in self._arrays:
+            values_CV = self.columns_of(statistic)
+            if not self.num_rows:
+                values_CV = np.full((len(values_CV), 1), np.nan)
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore", RuntimeWarning)  # about a column without values
+                found = self._own(statistic, values_CV)
+            shape = self._column_shape(statistic)
+            if statistic == "counts":
+                shape = [*shape, len(self._classes)]
+            elif statistic == "quantiles" and self._has_q_axis:
+                shape = [len(self._q), *shape]
+            values.update(zip(STATISTICS[statistic], (array.reshape(shape) for array in found)))
+        return self.result(values, {name: 0.0 * np.abs(value) for name, value in values.items()})
+
+    def _own(self, statistic: str, values_CV: Any) -> list[Any]:
+        import numpy as np
+
+        if statistic == "sum":
+            return [np.nansum(values_CV, 1)]
+        if statistic == "counts":
+            counts = [(values_CV == index).sum(1) for index in range(len(self._classes))]
+            return [np.array(counts).T]
+        if statistic == "mean_and_std":
+            is_constant_C = np.nanmin(values_CV, 1) == np.nanmax(values_CV, 1)
+            return [np.nanmean(values_CV, 1), np.where(is_constant_C, 0.0, np.nanstd(values_CV, 1, ddof=1))]
+        return [np.nanquantile(values_CV, self._q if statistic == "quantiles" else 0.5, axis=1)]
+
+    def result(self, values: Mapping[str, Any], errors: Mapping[str, Any]) -> Pooled:
+        """Return these values in the types of the call's arrays."""
+        return Pooled(values, errors, self.labels(), self._converted)
+
+    def _converted(self, name: str, values: Any) -> Any:
+        statistic = next(statistic for statistic, names in STATISTICS.items() if name in names)
+        array = self._arrays[statistic]
+        if is_tensor(array):
+            torch = sys.modules["torch"]
+            dtype = torch.float64 if array.dtype == torch.float64 else torch.float32
+            return torch.tensor(values, dtype=dtype, device=array.device)
+        if is_instance(array, "pandas", "DataFrame") and len(array.columns):
+            pandas = sys.modules["pandas"]
+            if statistic == "counts":
+                return pandas.DataFrame(values, index=array.columns, columns=self._classes or None)
+            if values.ndim == 2:
+                return pandas.DataFrame(values, index=self._q, columns=array.columns)
+            return pandas.Series(values, index=array.columns)
+        is_single = statistic != "counts" and str(getattr(array, "dtype", "")) in ("float16", "float32")
+        return (values.astype("float32") if is_single else values)[()]
+
+
+def _as_numpy(array: Any) -> Any:
+    import numpy as np
+
+    if is_tensor(array):
+        tensor = array.detach().cpu()
+        return (tensor.double() if tensor.is_floating_point() else tensor).numpy()
+    if isinstance(array, np.ma.MaskedArray):
+        return np.where(np.ma.getmaskarray(array), None, array.data.astype(object))
+    return np.array(array, object) if isinstance(array, (list, tuple)) else np.asarray(array)
+
+
+def _is_missing(value: Any) -> bool:
+    if value is None or value is getattr(sys.modules.get("pandas"), "NA", None):
+        return True
+    return bool(value != value)  # NaN
 
 
 # ---- arrays ----

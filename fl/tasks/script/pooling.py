@@ -1,0 +1,127 @@
+"""The site's answers to a script's calls of ``pooled``. ``fedfleet_site.pooling`` is the script's end."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from fl.errors import FaultError, TaskError
+from fl.projects.script import OWN_VALUES
+from fl.tasks.script.messages import Connection, Message, malformed
+from fl.tasks.script.pooled_calls import Call, CallData, Progress, call_of
+
+Pooled = Mapping[str, Any] | str
+"""The run's values by the names of their calls, or ``OWN_VALUES``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Paused:
+    connection: Connection
+    request: Message
+    call: Call
+    data: CallData
+
+
+class Calls:
+    """The calls of one script's process. It pauses in a call for which the run has no values yet."""
+
+    def __init__(self) -> None:
+        self._answers: dict[str, Mapping[str, Any]] = {}
+        self._labels: dict[str, Any] = {}
+        self._checksums: dict[str, object] = {}
+        self._paused: _Paused | None = None
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the script waits in a call."""
+        return self._paused is not None
+
+    @property
+    def progress(self) -> Progress:
+        """How far the script has got."""
+        if self._paused is None:
+            return Progress(labels=self._labels)
+        return Progress(call=self._paused.call, data=self._paused.data, labels=self._labels)
+
+    def agree_with(self, pooled: Pooled) -> bool:
+        """Return whether a new process would get the answers that this one has got."""
+        return all(_answer_for(name, pooled) == answer for name, answer in self._answers.items())
+
+    def answer(self, connection: Connection, request: Message, pooled: Pooled, *, may_pause: bool) -> None:
+        """Send a call its values. Without any, fetch its records and leave it waiting.
+
+        Raises:
+            TaskError: If the call is malformed, or has no values and may not pause.
+            FaultError: If the ranks have passed different data.
+        """
+        name = request.field("name", str)
+        self._check_ranks(name, request.header.get("checksum"))
+        if answer := _answer_for(name, pooled):
+            self._send(connection, request, answer)
+            return
+        if not may_pause:
+            raise _no_values()
+        call = call_of(request.header.get("call"))
+        if call is None or call.name != name:
+            raise malformed()
+        connection.send(Message({"kind": "send"}))
+        self._paused = _Paused(connection, request, call, _data_of(connection.receive(), call))
+
+    def resume(self, pooled: Pooled, *, may_pause: bool) -> None:
+        """Let a paused script continue, if the run now has its values. Raises as ``answer`` does."""
+        if self._paused is None:
+            return
+        if answer := _answer_for(self._paused.call.name, pooled):
+            self._send(self._paused.connection, self._paused.request, answer)
+            self._paused = None
+        elif not may_pause:
+            raise _no_values()
+
+    def end(self) -> None:
+        """Have a paused script leave its call, so that it can clean up."""
+        if self._paused:
+            self._paused.connection.close()
+            self._paused = None
+
+    def _send(self, connection: Connection, request: Message, answer: Mapping[str, Any]) -> None:
+        name = request.field("name", str)
+        self._answers[name] = answer
+        call = call_of(request.header.get("call"))
+        if call and call == call_of(answer.get("call")):  # the other sites have the same names, so no record has them
+            self._labels[name] = request.field("labels", dict)
+        connection.send(Message(answer))
+
+    def _check_ranks(self, name: str, checksum: object) -> None:
+        if self._checksums.setdefault(name, checksum) != checksum:
+            problem = "the script's ranks pass different data to pooled"
+            raise FaultError(problem, hint="pass the whole site's training data at every rank", public=True)
+
+
+def _answer_for(name: str, pooled: Pooled) -> dict[str, Any] | None:
+    if pooled == OWN_VALUES:
+        return {"kind": "own"}
+    entry = pooled.get(name) if isinstance(pooled, Mapping) else None
+    if not isinstance(entry, Mapping):
+        return None
+    return {"kind": "values", **{key: entry.get(key) for key in ("call", "values", "errors")}}
+
+
+def _no_values() -> TaskError:
+    hint = "use the script that has trained the model; only a training without [privacy] computes pooled values"
+    return TaskError("the script calls pooled, but the model has no values of that name", hint=hint, public=True)
+
+
+def _data_of(message: Message, call: Call) -> CallData:
+    people_N = message.arrays.get("people")
+    values = message.below("values")
+    if people_N is None or people_N.dtype != np.int64 or people_N.ndim != 1 or sorted(values) != call.sources:
+        raise malformed()
+    for source, values_CV in values.items():
+        if values_CV.dtype != np.float64 or values_CV.shape[:-1] != (call.arguments[source].num_columns,):
+            raise malformed()
+        if values_CV.shape[1] % max(1, len(people_N)) or (values_CV.size and not len(people_N)):
+            raise malformed()
+    return CallData(people_N=people_N, has_groups=message.field("has_groups", bool), values=values)
