@@ -22,7 +22,7 @@ from edge.runner.state.app_state import AppState
 from edge.runner.state.app_state_store import Store
 from edge.runner.state.sent_bases import SentBases
 from edge.runner.state.stored_reply import RepeatableReply
-from edge.runner.task import clientapp
+from edge.runner.task import clientapp, trial_reply
 from edge.runner.task.clientapp import App, AppError, UnpackedApps
 from edge.runner.task.grant import Grant
 from edge.runner.task.outcome import TaskOutcome
@@ -41,7 +41,9 @@ from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
 from fl.flower.wire.task import Task
 from fl.link import task_file
+from fl.protocol import trial
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
+from fl.protocol.release import Release
 from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE
 
 MAX_FAILURE_CHARS = 600
@@ -152,6 +154,8 @@ class Answerer:
         outcome = self._execute(admitted, changes, watch)
 
         self._inbox.beat()  # raises for a cancelled message, which must not change the state
+        if admitted.step.is_trial and not (outcome.refusal or outcome.cancel_reservation):
+            return self._conclude_trial(admitted, outcome, record, watch)
         try:
             outcome = self._check_reply(admitted, outcome, record, changes, watch)
         except InputError as err:
@@ -203,7 +207,7 @@ class Answerer:
         return self._app
 
     def _answer_without_app(self, admitted: _Admitted, record: EgressRecord, watch: PermitWatch) -> str:
-        """Answer a probe, a check of requirements or a repeated request. Return its summary; empty for any other."""
+        """Answer a request for which no code has to run, such as a probe. Return its summary; empty for any other."""
         task = admitted.task
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
@@ -215,6 +219,8 @@ class Answerer:
             job = admitted.job if admitted.step.asks_requirements else None
             clientapp.write_requirements(self._answered, task, report, job=job)
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
+        if admitted.step.is_trial and admitted.permit.hides_records:
+            return self._answer_trial(admitted, record, trial.Finding.SKIPPED)
         if stored := self._earlier_reply(admitted, watch):
             clientapp.write_repeated(self._answered, task, stored)
             record.is_from_app = True
@@ -276,7 +282,7 @@ class Answerer:
         permit = admitted.permit
         step = admitted.step
         work = admitted.storage.work_directory(step)
-        self._heartbeat.shares_progress = permit.shares_progress
+        self._heartbeat.shares_progress = permit.shares_progress and not step.is_trial
         self._heartbeat.is_resumable = self._is_resumable(admitted)
         if admitted.job and admitted.job.request.stage == "unmask":
             # Once the site has revealed its shares, its update must not enter a second sum.
@@ -292,7 +298,7 @@ class Answerer:
                 release_run = functools.partial(self._executor.release, run=step.run)
                 stack.enter_context(work.offered(self._received, release_run))
             stack.enter_context(self._loaded_runs.running(admitted.task, step, permit, is_project=has_copy))
-            state = admitted.site_state
+            state = None if step.is_trial else admitted.site_state
             if admitted.update_store and state:
                 state = stack.enter_context(admitted.update_store.offered(state, on_stored=permit.try_store_in))
             state = stack.enter_context(changes.offered(state))
@@ -316,7 +322,7 @@ class Answerer:
             self._reply_store.data_version = data_version if self._site.pods is None else outcome.data_version
         if outcome.cancel_reservation:
             self._loaded_runs.note_postponed(admitted.task, step, permit, outcome.cancel_reservation)
-        elif step.needs_data and not step.is_ping:
+        elif step.needs_data and not (step.is_ping or step.is_trial):
             self._loaded_runs.explain(step.run, permit.reuse.obstacle or outcome.not_kept)
         self.timer.note_execution(outcome, step, permit.reuse)
         return outcome
@@ -385,6 +391,28 @@ class Answerer:
             return f"answered with an error: {full_error}"
         summary = f"answered with {outcome.raised}" if outcome.raised else "answered"
         return f"{summary} by app {task.digest[:8]} after {outcome.passed_s:.2f} s with {outcome.peak_mib} MiB"
+
+    def _conclude_trial(
+        self, admitted: _Admitted, outcome: TaskOutcome, record: EgressRecord, watch: PermitWatch
+    ) -> str:
+        """Replace whatever a trial has left with its finding, and return a summary with the details for the log."""
+        assert admitted.job
+        watch.wait_until_allowed("discarded")
+        finding = trial.Finding.STOPPED
+        details = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
+        if not outcome.failure:
+            finding = trial_reply.read_finding(self._answered, admitted.task, admitted.job.request)
+        self.has_raised = bool(details)
+        if details:
+            datagrams.send(self._home.link_socket, {"failed": details[:MAX_FAILURE_CHARS], "run": admitted.task.run_id})
+        summary = self._answer_trial(admitted, record, finding)
+        return f"{summary} ({details})" if details else summary
+
+    def _answer_trial(self, admitted: _Admitted, record: EgressRecord, finding: trial.Finding) -> str:
+        assert admitted.job
+        trial_reply.write_finding(self._answered, admitted.task, admitted.job.request, finding)
+        record.own_release = Release(request=trial.NAME)
+        return f"answered the trial with {finding}"
 
     def store_slow_reply(self, task: Task, permit: TaskPermit, record: EgressRecord) -> None:
         """Store a slow reply for a resumed run. Call this only after the reply was logged."""

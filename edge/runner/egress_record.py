@@ -45,6 +45,8 @@ class EgressRecord:
         """Whether the app wrote the reply. The output file cannot show that, because the app controls it."""
         self.release: Release | None = None
         """The app's description of its reply. It counts only with ``is_from_app``."""
+        self.own_release: Release | None = None
+        """The runner's description of a reply that it has written itself."""
         self.is_repeated = False
         """Whether the reply is a stored one."""
 
@@ -62,7 +64,7 @@ class EgressRecord:
         request = self._permit.request
         admission = self._permit.admission
         reply = clientapp.read_reply(answered)
-        release = self.release if self.is_from_app else None
+        release = self.release if self.is_from_app else self.own_release
         if self.is_from_app and release is None and not request.is_run_file:
             self._note_unprotected_app()
         refused = self.refusal or Reason("")

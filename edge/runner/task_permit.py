@@ -88,6 +88,8 @@ class TaskPermit:
         """The rights of the admitted task's custom code; ``None`` for a built-in task."""
         self.hides_rows = True
         """Whether row numbers must be removed from the reply."""
+        self.hides_records = True
+        """Whether the run or the policy has differential privacy."""
         self._permit: Permit | None = None
         self._study_error: RefusedError | None = None
         try:
@@ -189,6 +191,7 @@ class TaskPermit:
             ledger_guard.check_budget(self._home, admission.access.budget)
         cohort_holds.check_waiting(self._home, policy, self.request, admission)
         self.admission = admission
+        self.hides_records = is_private or policy.needs_noise
         self._permit = Permit(
             request=self.request,
             policy=policy,

@@ -101,7 +101,7 @@ class TaskStorage:
         """Return the work directory of a task that has asked for one; raises ``StorageError``."""
         request = self._request
         reads_no_data = request.is_run_file and (step.is_ping or not step.needs_data)
-        if not request.needs_work_directory or reads_no_data:
+        if not request.needs_work_directory or reads_no_data or step.is_trial:
             return None
         work = WorkDirectory(self._home, self._site, request, self._dataset, self._data_dir)
         self._permit.store_in(work.entry.path)

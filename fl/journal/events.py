@@ -178,6 +178,15 @@ class ClassesCounted(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class TrialEnded(Event):
+    """The sites have tried custom code before round 1. A resumed run repeats that unless it has passed."""
+
+    findings: dict[str, str]
+    """The ``fl.protocol.trial.Finding`` of each site that has answered."""
+    is_passed: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SumRecorded(Event):
     """A sum of a workflow is in ``sums/``; it replaces any earlier sum of this step or a later one."""
 
@@ -589,6 +598,7 @@ KINDS: dict[str, type[Event]] = {
     "model_initialised": ModelInitialised,
     "data_checked": DataChecked,
     "classes_counted": ClassesCounted,
+    "trial_ended": TrialEnded,
     "sum_recorded": SumRecorded,
     "measured": Measured,
     "round_opened": RoundOpened,

@@ -209,6 +209,7 @@ class RunState:
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
     stopped: events.StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
+    has_passed_trial: bool = dataclasses.field(default=False, kw_only=True)
     declined_caps: int = dataclasses.field(default=0, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
     baseline_answers: dict[str, set[str]] = dataclasses.field(default_factory=dict, kw_only=True)
@@ -301,6 +302,8 @@ class RunState:
                 self.evidence = event.evidence
             case events.ClassesCounted() as event:
                 self.classes = event
+            case events.TrialEnded() as event:
+                self.has_passed_trial = event.is_passed
             case events.SumRecorded() as event:
                 self.sums.setdefault(event.workflow, [])[event.step - 1 :] = [event]
             case events.Measured() as event:

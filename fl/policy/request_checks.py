@@ -67,6 +67,7 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.Personalise: Rule(releases="", can_be_private=True),  # its result stays at the site
     operations.TrainBaseline: Rule(releases="", can_be_private=True),
     operations.CompareBaseline: Rule(releases="", can_be_private=True),
+    operations.Trial: Rule(releases=""),  # only a finding leaves
     operations.Train: Rule(releases="train", can_be_private=True, is_update=True),
     operations.RunQuery: Rule(releases="answer queries", can_be_private=True, is_query=True),
 }
@@ -111,7 +112,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
         analysis_checks.check_options(job)
         if job.private:
             analysis_checks.check_private_query(job)
-    if isinstance(job.operation, operations.Personalise) and not job.private:
+    if isinstance(job.operation, operations.Personalise | operations.Trial) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
     if operations.is_interval_query(job.operation) and (refusal := intervals_refusal(job)):
         raise PolicyError(refusal, key="data.intervals")

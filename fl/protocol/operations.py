@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, TypeVar
 
 from fl.config import load, to_dict
+from fl.config.bounds import Positive, check_bounds
 from fl.errors import ConfigError
-from fl.protocol import contributors, requirements
+from fl.protocol import contributors, requirements, trial
 from fl.protocol.port import Phase, Request
 from fl.secagg.clipping_flags import MAX_CLIP
 
@@ -259,6 +260,37 @@ class Train(Operation):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Trial(Operation):
+    """Begin round 1 and evaluate in a disposable process, and report only a ``fl.protocol.trial.Finding``."""
+
+    training: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    """The options of that round's ``Train``."""
+
+    training_s: Positive = trial.TRAINING_S
+    """When to stop the training. A site allows no more than the default."""
+
+    evaluates: bool = True
+
+    best_by: str | None = None
+    """A metric that the evaluation must have; empty for its loss."""
+
+    masked_metrics: tuple[str, ...] = ()
+    """Metrics that the training or the evaluation must have."""
+
+    phase: ClassVar[Phase] = "measure"
+
+    def __post_init__(self) -> None:
+        check_bounds(self)
+
+    def options(self) -> dict[str, Any]:
+        return {trial.NAME: to_dict(self)}
+
+    def as_training(self) -> Train:
+        """Return the operation that it begins."""
+        return _train_of(self.training)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluate(Operation):
     """Evaluate the global model on the site's evaluation set."""
 
@@ -408,6 +440,8 @@ def operation_of(request: Request) -> Operation:
         if step.key in options and request.phase in ("initialise", "secagg"):
             return load(step, options[step.key], table=step.key)
     match request.phase:
+        case "measure" if trial.NAME in options:
+            return load(Trial, options[trial.NAME], table=trial.NAME)
         case "measure" | "secagg" if QUESTION in options:
             return RunQuery(query=options[QUESTION])
         case "measure" if PERSONALISE in options:
@@ -436,16 +470,20 @@ def operation_of(request: Request) -> Operation:
         case "evaluate":
             return Evaluate(score_edges=options.get(_SCORE_EDGES))
         case "train" | "secagg":
-            return Train(
-                overrides={key: value for key, value in options.items() if key not in NOT_TRAINING},
-                work=options.get(WORK, {}),
-                effort=options.get(EFFORT, {}),
-                evaluate=bool(options.get(EVALUATE)),
-                classes=int(options.get(CLASSES, 0)),
-                variables=options.get(VARIABLES, ()),
-                method=str(options.get(METHOD, "")),
-            )
+            return _train_of(options)
     raise ConfigError(f"unknown request {request.phase!r:.40}", hint="upgrade fedfleet at this site", public=True)
+
+
+def _train_of(options: Mapping[str, Any]) -> Train:
+    return Train(
+        overrides={key: value for key, value in options.items() if key not in NOT_TRAINING},
+        work=options.get(WORK, {}),
+        effort=options.get(EFFORT, {}),
+        evaluate=bool(options.get(EVALUATE)),
+        classes=int(options.get(CLASSES, 0)),
+        variables=options.get(VARIABLES, ()),
+        method=str(options.get(METHOD, "")),
+    )
 
 
 def is_interval_query(operation: Operation) -> bool:

@@ -27,6 +27,7 @@ from fl.protocol.operations import (
     Ping,
     SendIdentical,
     Train,
+    Trial,
     operation_of,
     privacy_terms,
 )
@@ -86,7 +87,7 @@ class MinimumProtection:
             return True
         is_check = isinstance(operation, CheckData)
         has_no_counts = isinstance(operation, CheckData) and (not operation.with_counts or privacy is not None)
-        has_nothing_to_mask = has_no_counts or isinstance(operation, Personalise)  # whose model stays at the site
+        has_nothing_to_mask = has_no_counts or isinstance(operation, Personalise | Trial)  # whose models stay there
         if self.masked and request.phase != "secagg" and not has_nothing_to_mask:
             return False
         if self.epsilon is None:

@@ -117,6 +117,11 @@ RULES = (
         lambda c: c["privacy"] and not c.is_built_in,
         "with [privacy], custom code gets a new process for each request",
     ),
+    Rule(
+        "run.trial",
+        lambda c: c["privacy"] or c.is_built_in,
+        "only custom code without [privacy] has a trial",
+    ),
     *_unread_by_script("batch_size learning_rate weight_decay", table="baseline"),
     *_unread("optimiser", "learning_rate weight_decay", table="baseline"),
     *_unread("fit", "learning_rate weight_decay", "optimiser", table="baseline"),

@@ -66,6 +66,10 @@ class RunSection:
     """Whether each site keeps one process for the run, with its imports, data and frozen base. Unset: it does, and
     a built-in task's within a memory bound. With ``[privacy]``, custom code gets a new process for each request."""
 
+    trial: bool | None = None
+    """Whether deployed sites try custom code before round 1, with seconds of training and one evaluation. Unset: they
+    do, except with ``[privacy]``. Set ``false`` for code that takes long to start."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "run.")
         names.RUN.check(self.name, key="run.name")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Sequence
 
 import numpy as np
@@ -42,7 +43,7 @@ from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.tasks.user_code import late_imports
 from fl.updates.variables import Variable
 from fl.updates.weigh import rounded_up
-from fl.worker import baseline_requests, initial_model
+from fl.worker import baseline_requests, initial_model, trial
 from fl.worker.job import Result, WorkerJob
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
@@ -109,6 +110,8 @@ def _dispatch(job: WorkerJob) -> Result:
             return baseline_requests.compare(job, operation)
         case operations.Personalise() as operation:
             return _personalise(job, operation)
+        case operations.Trial() as operation:
+            return trial.answer(job, operation, functools.partial(_prepare_trial, operation.as_training()))
         case operations.Train() as operation:
             return _sum_gradients(job) if job.private else _train(job, operation)
         case operations.RunQuery():
@@ -271,6 +274,12 @@ def _train(job: WorkerJob, operation: Train) -> Result:
         rows=rows,
         withheld=withheld,
     )
+
+
+def _prepare_trial(operation: Train, job: WorkerJob) -> tuple[WorkerJob, TrainingConfig, Sequence[TrainingHook]]:
+    training = training_config_for(job.request, job.training, job.site.id, operation=operation)
+    job, _, hooks = receive_variables(job, operation, training)
+    return job, training, hooks
 
 
 def _masked_evaluation(job: WorkerJob, operation: Train) -> tuple[dict[str, float], str]:

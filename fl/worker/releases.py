@@ -12,7 +12,7 @@ from fl.errors import ConfigError
 from fl.policy import analysis_checks
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import Charge, Ledger
-from fl.protocol import operations
+from fl.protocol import operations, trial
 from fl.protocol.port import Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.protocol.release import Protection, Release
@@ -34,6 +34,7 @@ NAMES: Mapping[type[operations.Operation], str] = {
     operations.Personalise: "personalise",
     operations.TrainBaseline: "train local baseline",
     operations.CompareBaseline: "compare with local baseline",
+    operations.Trial: trial.NAME,
     operations.Train: "train",
     operations.RunQuery: "query",
 }

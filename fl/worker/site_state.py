@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from fl.errors import ConfigError, RefusedError
-from fl.protocol.operations import Personalise
+from fl.protocol.operations import Personalise, Trial
 from fl.tasks.interface.state import SiteState, UnavailableState
 from fl.worker.job import WorkerJob
 from fl.worker.state_store import StateStore
@@ -33,7 +33,7 @@ def load(job: WorkerJob, store: StateStore | None, outlook: Outlook, *, keeps_hi
         ConfigError: If the site has no store.
         TaskError: If the site lacks that state.
     """
-    if job.state_ref is None:
+    if job.state_ref is None or isinstance(job.operation, Trial):  # which has a state of its own, in memory
         return None
     if job.private and not isinstance(job.operation, Personalise):  # which releases nothing
         raise RefusedError(WITH_PRIVACY, public=True)

@@ -38,6 +38,7 @@ from fl.protocol.operations import (
     CountClasses,
     Operation,
     Train,
+    Trial,
     computes,
     operation_of,
     privacy_terms,
@@ -356,7 +357,7 @@ class Worker:
         """Log all warnings at the site, and add those to the reply that may leave it."""
         for warning in warnings:
             data_warnings.log_once(f"site {self.site.id}: {warning.message}")
-        if job.private and isinstance(job.operation, BASELINE_OPERATIONS):
+        if isinstance(job.operation, Trial) or (job.private and isinstance(job.operation, BASELINE_OPERATIONS)):
             return reply  # any warning would show how far the work got
 
         raised = [warning.public for warning in warnings]

@@ -75,6 +75,7 @@ from fl.workflows import (
     progress_checks,
     retained_models,
     standardisation,
+    trial,
     weight_cap,
 )
 from fl.workflows.all_sites import AllSites, awaited_sites
@@ -128,6 +129,8 @@ class Engine(BaseEngine):
         self._initialise()
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
             class_counts.count(self.exchange, self.config, self.credentials)
+        if trial.is_pending(self.exchange, self.config):
+            trial.run(self.exchange, self.config, self.strategy, sites_evaluate=self._sites_evaluate)
         self._prune(whole=True)  # including files that a crashed process left
         self._await_reconnection()
         number = self.state.committed_rounds or 1

@@ -39,6 +39,8 @@ class RunStep:
     """Whether it is a ping, which reads no data."""
     asks_requirements: bool = False
     """Whether it is a ping that the runner answers, with the bundle's unmet requirements."""
+    is_trial: bool = False
+    """Whether it is a trial, which gets a process and directories of its own."""
     is_builtin: bool = False
     """Whether only installed fedfleet code runs."""
     is_cpu_only: bool = False
@@ -63,6 +65,7 @@ class RunStep:
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
             awaits_room=bool(record and record.get(pod_room.AWAITS_ROOM)),
+            is_trial=isinstance(operation, operations.Trial),
             evaluates=isinstance(operation, operations.Evaluate) and not stage,
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),

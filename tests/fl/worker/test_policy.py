@@ -43,7 +43,7 @@ pytestmark = [pytest.mark.guarantee, pytest.mark.guarantee]
 TASK = Digits(network="linear")
 OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(it, type) and Operation in it.__bases__)
 OPERATIONS.remove("InitialStep")
-NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData", "Personalise"}
+NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData", "Personalise", "Trial"}
 HAVE_A_PRIVATE_FORM = {"Train", "RunQuery", "Ping", "CheckData", "Personalise"}
 STATISTICS, QUERY, CHARGED = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
 EVALUATIONS = {"Evaluate", "EvaluatePersonalised"}
@@ -56,8 +56,8 @@ RESTRICTIONS = {
     "data.min_rows": ("100000", STATISTICS - EVALUATIONS, CHARGED),
     "data.secagg_only": ("true", {*QUERY, "CountClasses"}, QUERY),
     "data.questions_per_day": ("0", {*QUERY, "CheckData"}, {*QUERY, "CheckData"}),
-    "privacy.required": ("true", {*STATISTICS, "Personalise"}, set()),
-    "privacy.epsilon": ("0.001", {*STATISTICS, "Personalise"}, CHARGED),
+    "privacy.required": ("true", {*STATISTICS, "Personalise", "Trial"}, set()),
+    "privacy.epsilon": ("0.001", {*STATISTICS, "Personalise", "Trial"}, CHARGED),
 }
 # Keys that need a masked session, a particular query or particular terms, by the file that tests them.
 ELSEWHERE = {
@@ -163,10 +163,15 @@ def test_an_unknown_phase_is_not_taken_for_training(tmp_path, model):
     assert (reply.arrays, "unknown request 'predict'" in reply.failure.reason) == (None, True)
 
 
-@pytest.mark.parametrize("name", sorted(NO_STATISTICS - {"CheckData", "Personalise"}))
+@pytest.mark.parametrize("name", sorted(NO_STATISTICS - {"CheckData", "Personalise", "Trial"}))
 def test_an_operation_that_needs_no_permission_reads_no_data(tmp_path, model, name):
     site = Worker(TASK, TrainingConfig(), Site("a", tmp_path / "missing"))
     assert site.answer(request_for(name, model, is_private=False), None).failure is None
+
+
+def test_a_process_that_is_not_disposable_skips_a_trial(tmp_path, model):
+    site = Worker(TASK, TrainingConfig(), Site("a", tmp_path / "missing"))
+    assert site.answer(request_for("Trial", model, is_private=False), model).report == {"trial": "skipped"}
 
 
 # The phase and options that 0.1.0 sends and expects.

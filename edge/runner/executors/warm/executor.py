@@ -15,6 +15,7 @@ import itertools
 import math
 import os
 import select
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -28,7 +29,7 @@ from edge.runner.executors.warm.channel import Channel
 from edge.runner.executors.warm.exchange import SandboxFiles, TamperingError
 from edge.runner.executors.warm.limits import LimitWatch, pidfd_open
 from edge.runner.executors.warm.loaded_processes import Process, Waiting
-from edge.runner.executors.warm.place import Place
+from edge.runner.executors.warm.place import Place, remove
 from edge.runner.executors.warm.sandbox import Needs, Sandbox, script_access_in_pod
 from edge.runner.executors.warm.threads import thread_count
 from edge.runner.executors.warm.working_copies import WorkingCopies, is_scratch
@@ -119,6 +120,8 @@ class ForkExecutor:
         self._seeds: dict[str, object] = {}
         """The ``import_seeds.evidence`` of each app that needs any."""
         self._offending_apps: set[str] = set()
+        self._trial_temporary: Path | None = None
+        """The temporary files of a running trial that has no sandbox, as in a pod."""
         self.gpu_s = 0.0
         """How long the last task held a GPU, also if it was cancelled."""
 
@@ -187,18 +190,33 @@ class ForkExecutor:
             ZygoteGoneError: If the base process has exited.
             StorageError: If the files of custom code cannot be given to it or taken back.
         """
-        self.gpu_s = 0.0
-        limits = limits or self._limits
         step = execution.step or RunStep(run="")
+        if not step.is_trial:
+            return self._run(execution, step, limits or self._limits, may_keep_gpu=may_keep_gpu)
+        # As a run of its own, a trial shares no process, zygote, working copy or sandbox with the real one.
+        step = dataclasses.replace(step, run=f"{step.run} (trial)")
+        execution = dataclasses.replace(execution, step=step, reuse_key="")
+        try:
+            return self._run(execution, step, limits or self._limits, may_keep_gpu=False)
+        finally:
+            self.release(run=step.run)
+            if self._trial_temporary:
+                remove(self._trial_temporary)
+            self._trial_temporary = None
+
+    def _run(self, execution: Execution, step: RunStep, limits: Limits, *, may_keep_gpu: bool) -> TaskOutcome:
+        self.gpu_s = 0.0
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         packages = str(self._supply.directory(execution.app, execution.beat) or "")
         reuse_key = self._process_key(execution, packages, limits)
         self._make_room(step, reuse_key)
 
         try:
-            is_custom = bool(execution.grant and self._place)
+            is_custom = bool(execution.grant and self._place) or step.is_trial
             app = self._copies.for_run(execution.app, step.run, in_use=self._apps_in_use(), is_custom=is_custom)
             sandbox, script_access = self._confinement(app, execution.grant, execution.received, packages)
+            if step.is_trial and sandbox is None:
+                self._trial_temporary = Path(tempfile.mkdtemp(prefix="fl-"))
         except OSError as err:
             failure, cause = describe_write_error(err)
             return TaskOutcome(failure, "", 0.0, 0, used_gpu=False, cause=cause)
@@ -275,6 +293,8 @@ class ForkExecutor:
             "do": "task",
             "directory": str(app.directory),
             "is_scratch": is_scratch(app),
+            "is_trial": bool(execution.step and execution.step.is_trial),
+            "asks_work": bool(app.project and app.project.work_directory),
             "reference": app.reference,
             "received": str(execution.received),
             "answered": str(execution.answered),
@@ -449,7 +469,8 @@ class ForkExecutor:
         for attempt in itertools.count(1):
             zygote = self._zygotes.zygote(app, tick, in_use=self._apps_in_use(), sandbox=entry)
             beat()
-            start = {"sandbox": entry if zygote is self._base else None, "temporary": _temporary_of(sandbox)}
+            temporary = str(self._trial_temporary or _temporary_of(sandbox))
+            start = {"sandbox": entry if zygote is self._base else None, "temporary": temporary}
             parent_end, child_end = Channel.pair()
             key = "" if zygote is self._base else reuse_key
             try:

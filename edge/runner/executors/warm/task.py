@@ -10,6 +10,7 @@ import importlib
 import itertools
 import os
 import select
+import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -23,6 +24,8 @@ from edge.runner.task import clientapp
 from fl.system.current_task import task_process, task_progress, task_times
 from fl.system.machine import cgroup, memory, random_state
 from fl.system.text import counted
+from fl.tasks.runtime import work_directory
+from fl.worker import trial_slot
 
 MAX_MODULES = 6000
 MAX_TASKS_PER_PROCESS = 500
@@ -36,6 +39,16 @@ MAX_GROWTH_MIB = 128
 LONG_REQUEST_S = 1.0
 TRIM_CPU_FRACTION = 0.01
 """The part of a core for freeing memory after the other requests."""
+
+
+def _enter_trial(order: Mapping[str, Any]) -> trial_slot.Slot:
+    """Leave a working directory that other tasks may share, and create the trial's work directory in its copy."""
+    os.chdir(tempfile.gettempdir())
+    if not order["asks_work"]:
+        return trial_slot.Slot(None)
+    files = Path(order["directory"]) / ".fedfleet-work" / work_directory.FILES
+    files.mkdir(parents=True)
+    return trial_slot.Slot(files)
 
 
 class Task:
@@ -99,6 +112,7 @@ class Task:
         with (
             task_progress.sent_to(functools.partial(progress.write, Path(order["progress"]))),
             task_process.described_as(description),
+            trial_slot.offered(_enter_trial(order) if order["is_trial"] else None),
             task_times.collect() as times,
         ):
             failure = clientapp.answer(
