@@ -7,10 +7,11 @@ import json
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from fl.config import load
+from fl.config import load, to_dict
 from fl.errors import ConfigError
+from fl.metrics.operating_point import OperatingPoint
 
-FORMAT = 3
+FORMAT = 4
 """The newest format that this release reads. A manifest has the oldest format that can express it."""
 
 KEY = "fedfleet.manifest"
@@ -18,6 +19,9 @@ KEY = "fedfleet.manifest"
 
 TOKENIZER_KEY = "fedfleet.tokenizer"
 """The key of a text model's ``tokenizer.json`` in ``metadata_props``."""
+
+SCORE = "score"
+"""The output of a model whose threshold applies to a score of any scale."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,8 +80,9 @@ class Manifest:
         classes: The classes, in the order of the output ``probabilities``; empty if the output is a number.
         output: The name of the output if it is a number. A name other than ``value`` needs format 2.
         outputs: The graph's outputs, unless it has only one number or one probability per class for each row. With
-            ``classes``, the first is ``probabilities``. Needs format 3.
+            ``classes``, the first is ``probabilities``, or ``score`` if there is an operating point. Needs format 3.
         is_multilabel: Whether each class has an independent probability. Needs ``outputs``.
+        operating_point: The threshold from which ``label`` is the second of two classes. Needs format 4.
         parser: The task's options for reading files, without paths.
         lineage: The run, round, digest of the parameters, release and ``epsilon``.
     """
@@ -90,6 +95,7 @@ class Manifest:
     output: Literal["value", "log_hazard_ratio"] = "value"
     outputs: tuple[Output, ...] = ()
     is_multilabel: bool = False
+    operating_point: OperatingPoint | None = None
     parser: dict[str, Any] = dataclasses.field(default_factory=dict)
     lineage: dict[str, Any] = dataclasses.field(default_factory=dict)
 
@@ -97,6 +103,11 @@ class Manifest:
     def output_name(self) -> str:
         """The name of the graph's first output."""
         return self.graph_outputs[0].name
+
+    @property
+    def has_probabilities(self) -> bool:
+        """Whether the first output has a probability for each class."""
+        return bool(self.classes) and not (self.operating_point and self.output_name == SCORE)
 
     @property
     def graph_outputs(self) -> tuple[Output, ...]:
@@ -107,6 +118,10 @@ class Manifest:
     def to_json(self) -> str:
         """Serialise the manifest in the lowest format that can express it, which keeps an export's digest stable."""
         fields = dataclasses.asdict(self)
+        del fields["operating_point"]
+        if self.operating_point:
+            fields |= {"format": max(4, self.format), "operating_point": to_dict(self.operating_point)}
+            return json.dumps(fields, sort_keys=True, allow_nan=False)
         if self.outputs or any(spec.num_indices or -1 in spec.shape for spec in self.inputs):
             return json.dumps(fields | {"format": max(3, self.format)}, sort_keys=True, allow_nan=False)
         del fields["outputs"], fields["is_multilabel"]

@@ -70,7 +70,11 @@ class Predictor:
         if {*self._session.inputs} != {*self._schema.graph_inputs} or len(self._session.outputs) != len(self._outputs):
             raise InputError("the model's graph does not match its manifest", hint="export the model again")
         only = None if self.manifest.outputs else self.manifest.output_name  # formats 1 and 2 ignore the stored name
-        selftest.check(metadata, lambda inputs: self._run_graph(inputs)[only] if only else self._run_graph(inputs))
+        selftest.check(
+            metadata,
+            lambda inputs: self._run_graph(inputs)[only] if only else self._run_graph(inputs),
+            has_threshold=self.manifest.operating_point is not None,
+        )
 
     def predict(self, data: Any, options: ReadOptions | None = None) -> Any:
         """Score rows in memory, or a file or folder. A row's result never depends on the other rows.
@@ -145,6 +149,7 @@ class Predictor:
             ``label`` of shape ``(N,)`` and ``probabilities`` of shape ``(N, classes)``, or ``value`` of shape ``(N,)``.
             A Cox model has ``log_hazard_ratio`` in place of ``value``. ``manifest.outputs`` has any other names and
             shapes. The ``label`` of a mask holds class indices, and that of a multi-label model a boolean per class.
+            With ``manifest.operating_point``, the ``label`` follows that threshold, and not the larger probability.
 
         Raises:
             FLError: If the graph fails.
@@ -154,8 +159,19 @@ class Predictor:
             return outputs
         if self.manifest.is_multilabel:
             return {"label": outputs["probabilities"] > 0.5, **outputs}
-        indices = outputs["probabilities"].argmax(axis=1)
+        indices = self._class_indices(outputs[self.manifest.output_name])
         return {"label": self._labels[indices] if indices.ndim == 1 else indices, **outputs}
+
+    def _class_indices(self, output: npt.NDArray[Any]) -> npt.NDArray[Any]:
+        point = self.manifest.operating_point
+        if point is None:
+            return np.asarray(output.argmax(axis=1))
+        scores = output.astype(np.float64)
+        if self.manifest.has_probabilities:
+            # From both probabilities, because one that is near 1 has lost the digits of the log odds.
+            with np.errstate(divide="ignore", invalid="ignore"):
+                scores = np.log(scores[:, 1]) - np.log(scores[:, 0])
+        return (scores >= point.threshold).astype(np.int64)
 
     def _run_graph(self, encoded: Mapping[str, npt.NDArray[Any]]) -> Arrays:
         if not self._has_text:

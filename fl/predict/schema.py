@@ -63,6 +63,7 @@ class Schema:
     def __init__(self, manifest: Manifest) -> None:
         self.inputs, self.target, self.classes = manifest.inputs, manifest.target, manifest.classes
         self.output = manifest.output
+        self.has_probabilities = manifest.has_probabilities
         self.outputs, self.is_multilabel = manifest.graph_outputs, manifest.is_multilabel
         if not _has_valid_outputs(manifest):
             raise ConfigError("the model's manifest has invalid outputs", hint="export the model again")
@@ -116,7 +117,11 @@ def _is_valid(spec: Input) -> bool:
 
 def _has_valid_outputs(manifest: Manifest) -> bool:
     first, *_ = outputs = manifest.graph_outputs
-    if manifest.classes and (first.name, first.shape[:1]) != ("probabilities", (len(manifest.classes),)):
+    if manifest.has_probabilities and (first.name, first.shape[:1]) != ("probabilities", (len(manifest.classes),)):
+        return False
+    if manifest.operating_point and (len(manifest.classes) != 2 or manifest.is_multilabel):
+        return False
+    if manifest.classes and not manifest.has_probabilities and first.shape:
         return False
     names = [spec.name for spec in outputs] + ["label"] * bool(manifest.classes)
     return len(set(names)) == len(names) and all(size > 0 or size == -1 for spec in outputs for size in spec.shape)

@@ -39,14 +39,16 @@ class Scorer:
         self._variable = [spec.name for spec in schema.inputs if -1 in spec.shape]
         # For each result column: its output, and its class if the output is split into one column per class.
         self._columns: dict[str, tuple[str, int | None]] = {}
-        has_class_columns = bool(schema.classes) and len(self._shapes.pop("probabilities")) == 1
-        for name, prefix in (("label", "label"), ("probabilities", "probability")) if schema.classes else ():
+        if schema.classes and not schema.has_probabilities:
+            self._columns["label"] = "label", None
+        has_class_columns = schema.has_probabilities and len(self._shapes.pop("probabilities")) == 1
+        for name, prefix in (("label", "label"), ("probabilities", "probability")) if schema.has_probabilities else ():
             if has_class_columns and (name != "label" or schema.is_multilabel):
                 self._columns |= {f"{prefix}_{as_text(it)}": (name, at) for at, it in enumerate(schema.classes)}
             else:
                 self._columns[name] = name, None
         self._columns |= {f"output_{name}" if name in self._columns else name: (name, None) for name in self._shapes}
-        if schema.classes and not has_class_columns:
+        if schema.has_probabilities and not has_class_columns:
             self._shapes["probabilities"] = schema.outputs[0].shape
         # The batch size bounds the memory of the activations, and the time between two progress reports.
         is_slow = self._text is not None or any(spec.shape for spec in schema.inputs) or any(self._shapes.values())

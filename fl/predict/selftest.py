@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import FLError, InputError
+from fl.predict.manifest import SCORE
 from fl.system.error_details import OnnxRuntimeFailure, detail_of, with_detail
 
 KEY = "fedfleet.selftest"
@@ -31,7 +32,9 @@ def encode(inputs: _Arrays, outputs: _Arrays) -> dict[str, str]:
     return {KEY: json.dumps(document, sort_keys=True)}
 
 
-def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any] | _Arrays]) -> None:
+def check(
+    metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any] | _Arrays], *, has_threshold: bool = False
+) -> None:
     """Run the stored inputs as a batch, and the first of them alone, and compare the outputs with the stored ones.
 
     Raises:
@@ -46,6 +49,8 @@ def check(metadata: Mapping[str, str], run: Callable[[_Arrays], npt.NDArray[Any]
         if not min(map(len, expected.values())):
             raise ValueError("no rows")
         limits = {name: TOLERANCE * max(1.0, float(np.abs(array).max())) for name, array in expected.items()}
+        if has_threshold and SCORE in expected:  # all of its values may be far below 1
+            limits[SCORE] = TOLERANCE * float(np.abs(expected[SCORE]).max())
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise InputError("the model's self-test is missing or damaged", hint=hint) from None
     for batch, rows, problem in (

@@ -299,7 +299,7 @@ def _score(outputs: Mapping[str, NDArray[Any]], manifest: Manifest) -> Any:
     """
     if manifest.outputs:
         first = outputs[manifest.output_name]
-        if manifest.is_multilabel or not manifest.classes:
+        if manifest.is_multilabel or not manifest.has_probabilities:
             return _row_means(first)
         if first.ndim > 2:
             return 1 - _row_means(first[:, 0])

@@ -270,7 +270,7 @@ def _compare(shadow: ModelVersion, request: InferenceRequest, expected: Arrays) 
     elif shared := [
         name for name, it in score.outputs.items() if name in expected and it.shape == expected[name].shape
     ]:
-        names = [name for name in shared if name != "probabilities" or not predictor.manifest.classes]
+        names = [name for name in shared if name != predictor.manifest.output_name or not predictor.manifest.classes]
         differs = [_differs(name, score.outputs[name], expected[name], predictor.manifest) for name in names]
         counters.shadow_disagreed += int(np.count_nonzero(np.any(differs, axis=0)))
         counters.shadow_rows += request.rows

@@ -94,6 +94,7 @@ class Schema:
     def __init__(self, manifest: Manifest) -> None:
         self._inputs = {spec.name: spec for spec in manifest.inputs}
         self._classes = manifest.classes
+        self._operating_point = manifest.operating_point
         self._has_media = any(spec.kind in ("image", "text") for spec in manifest.inputs)
         self._has_tensor_outputs = bool(manifest.outputs)
         self._outputs = {it.name: (_DATATYPES[np.dtype(it.dtype)], [-1, *it.shape]) for it in manifest.graph_outputs}
@@ -101,7 +102,7 @@ class Schema:
             types = {type(name) for name in manifest.classes}
             is_numeric = types == {bool} or types <= {int, float}
             label = _DATATYPES.get(np.array(manifest.classes).dtype, "BYTES") if is_numeric else "BYTES"
-            shape = self._outputs["probabilities"][1]
+            shape = self._outputs[manifest.output_name][1]
             one_label = ("INT64" if shape[2:] else label, [-1, *shape[2:]])
             self._outputs = {"label": ("BOOL", shape) if manifest.is_multilabel else one_label, **self._outputs}
 
@@ -112,6 +113,8 @@ class Schema:
         ]
         if self._classes:
             outputs[1]["parameters"] = {"classes": list(self._classes)}
+        if self._operating_point:
+            outputs[0]["parameters"] = {"threshold": self._operating_point.threshold}
         return {"platform": "onnx_onnxv1", "inputs": list(map(_describe, self._inputs.values())), "outputs": outputs}
 
     def parse(self, body: bytes, json_bytes: int | None, max_rows: int) -> InferenceRequest:

@@ -17,6 +17,7 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
+from fl.metrics import operating_point
 from fl.privacy.guarantee import Guarantee
 from fl.projects.script import is_script
 from fl.runfile import RunConfig
@@ -146,11 +147,12 @@ def export_task(
         return dataclasses.replace(task.serving_module(model), **{key: it for key, it in description.items() if it})
 
     with ArrayFile(trained.path) as file:
+        point = operating_point.of_header(file.metadata)
         if isinstance(task, Analysis):
             require("onnx", "onnxruntime", extra="export")
             from fl.analyses.export import export_analysis
 
-            return export_analysis(task, file.arrays(), out, name=name, lineage=_lineage(trained))
+            return export_analysis(task, file.arrays(), out, name=name, lineage=_lineage(trained), point=point)
         check_complete(dict(file.layout.entries), "exported")
         if agreed := standardisation.of_model(file):
             task = task.with_options(agreed)
@@ -160,7 +162,7 @@ def export_task(
         from fl.tasks.export.torch_model import export
 
         arrays = file.arrays() if trained.config else _app_arrays(task, file.arrays())
-        return export(task, describe, arrays, out, name, _lineage(trained))
+        return export(task, describe, arrays, out, name, _lineage(trained), point)
 
 
 def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:

@@ -22,6 +22,7 @@ from onnx import helper
 import fl
 from fl.arrays import F64
 from fl.errors import FLError, TaskError
+from fl.metrics.operating_point import OperatingPoint
 from fl.predict import selftest
 from fl.predict.manifest import KEY, TOKENIZER_KEY, Manifest
 from fl.predict.predictor import Predictor
@@ -38,6 +39,9 @@ TOLERANCE = 1e-5
 
 SELFTEST_ROWS, SELFTEST_BYTES = 8, 1 << 18
 """The size of the stored self-test, which runs at every load. It has at least two rows, however large they are."""
+
+MAX_LOG_ODDS = 80.0
+"""The largest threshold that a pair of float32 probabilities can express."""
 
 _OPERATOR_HINT = "use only operators that onnxruntime computes like torch, and that treat each row separately"
 GraphInputs = Mapping[str, npt.NDArray[Any]]
@@ -75,6 +79,28 @@ def describe(manifest: Manifest) -> Manifest:
     parser = json.loads(json.dumps(manifest.parser, default=str))  # TOML has dates
     lineage = {**manifest.lineage, "fedfleet": fl.__version__}
     return Manifest.from_json(dataclasses.replace(manifest, parser=parser, lineage=lineage).to_json())
+
+
+def with_operating_point(manifest: Manifest, point: OperatingPoint | None) -> Manifest:
+    """Add a model's threshold to the manifest of its graph.
+
+    Raises:
+        TaskError: If prediction could not apply it, because a file without it would give other labels than the test.
+    """
+    if point is None:
+        return manifest
+    if len(manifest.classes) != 2 or manifest.is_multilabel:
+        raise TaskError(
+            "the model has a threshold, but its export does not choose one of two classes",
+            hint="name the two classes in the export's classes, and return their logits",
+        )
+    manifest = dataclasses.replace(manifest, operating_point=point)
+    if manifest.has_probabilities and abs(point.threshold) > MAX_LOG_ODDS:
+        raise TaskError(
+            f"the model's threshold has the log odds {point.threshold:.3g}, which no probability can express",
+            hint="if training diverged, train again with a lower training.learning_rate",
+        )
+    return manifest
 
 
 def expected_outputs(scores: F64, manifest: Manifest, rows: int) -> F64:

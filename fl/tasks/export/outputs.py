@@ -37,15 +37,23 @@ class WithOutputs(nn.Module):
 
     Attributes:
         specs: The manifest's ``outputs``; empty if format 1 can express them.
+        is_probability: Whether the module's only output is the probability of the second class, and not its logit.
 
     Raises:
         TaskError: If the results do not have one entry per row, or one logit per class.
     """
 
     def __init__(
-        self, module: nn.Module, num_classes: int, is_multilabel: bool, references: Sequence[tuple[GraphInputs, Any]]
+        self,
+        module: nn.Module,
+        num_classes: int,
+        is_multilabel: bool,
+        references: Sequence[tuple[GraphInputs, Any]],
+        *,
+        is_probability: bool = False,
     ) -> None:
         super().__init__()
+        self.is_probability = is_probability
         self.module, self.num_classes, self.is_multilabel = module, num_classes, is_multilabel
         rows = len(next(iter(references[0][0].values())))
         results = [dict(tensors_of(result)) for _, result in references]
@@ -102,6 +110,7 @@ class WithOutputs(nn.Module):
         logits = tensors.pop("logits" if "logits" in tensors else next(iter(tensors)))
         logits = logits.reshape(-1, 1) if logits.ndim == 1 else logits
         if self.is_one_logit:
+            logits = torch.logit(logits, eps=1e-7) if self.is_probability else logits
             logits = torch.cat([torch.zeros_like(logits), logits], dim=1)
         elif self.class_axis != 1:
             logits = logits.permute(0, self.class_axis, *range(1, self.class_axis))

@@ -21,6 +21,7 @@ from fl import console
 from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import FLError, TaskError
+from fl.metrics.operating_point import OperatingPoint
 from fl.predict.encoding import Encoder
 from fl.predict.manifest import Manifest
 from fl.predict.schema import SCALAR_KINDS, TOKEN_INPUTS, Schema
@@ -71,6 +72,7 @@ def export(
     out: Path,
     name: str,
     lineage: Mapping[str, Any],
+    point: OperatingPoint | None = None,
 ) -> Exported:
     with deterministic(0, torch.device("cpu"), cpu_threads=1), torch.no_grad():
         try:
@@ -86,8 +88,12 @@ def export(
                 f"the task {name} failed during the export: {reason}",
                 hint="check its serving_module or example; fl --verbose shows the traceback",
             ) from err
-        serving = _matching_loss(task, serving, references[0][1])
-        return _write_simplest(serving, _manifest(serving, name, lineage), references, out)
+        is_probability = point is not None and getattr(task, "_binary_outputs", "") == "probabilities"
+        if not is_probability:
+            serving = _matching_loss(task, serving, references[0][1])
+        manifest = dataclasses.replace(_manifest(serving, name, lineage), is_multilabel=serving.is_multilabel)
+        manifest = export_file.with_operating_point(manifest, point)
+        return _write_simplest(serving, manifest, references, out, is_probability=is_probability)
 
 
 def _matching_loss(task: Task, serving: ServingModule, result: Any) -> ServingModule:
@@ -102,10 +108,12 @@ def _matching_loss(task: Task, serving: ServingModule, result: Any) -> ServingMo
     return dataclasses.replace(serving, is_multilabel=not is_one_logit)
 
 
-def _write_simplest(serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path) -> Exported:
+def _write_simplest(
+    serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path, *, is_probability: bool
+) -> Exported:
     """Write the file. If that fails, give up what was only inferred from an example: float64, or variable lengths."""
     try:
-        return _write(serving, manifest, references, out)
+        return _write(serving, manifest, references, out, is_probability=is_probability)
     except TaskError as err:
         if not isinstance(module := serving.module, ExampleModule):
             raise
@@ -118,7 +126,7 @@ def _write_simplest(serving: ServingModule, manifest: Manifest, references: list
             change = "accepts only the length of its example, because torch cannot export it for other lengths"
         else:
             raise
-    exported = _write_simplest(serving, manifest, references, out)
+    exported = _write_simplest(serving, manifest, references, out, is_probability=is_probability)
     console.warn(f"the exported model {change}")
     return exported
 
@@ -174,9 +182,12 @@ def _evaluate(task: Task, model: nn.Module, dataset: Dataset[Any], like: Any) ->
     return result if is_flattened else predictions
 
 
-def _write(serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path) -> Exported:
-    module = WithOutputs(serving.module, len(manifest.classes), serving.is_multilabel, references).eval()
-    manifest = dataclasses.replace(manifest, outputs=module.specs, is_multilabel=serving.is_multilabel)
+def _write(
+    serving: ServingModule, manifest: Manifest, references: list[Reference], out: Path, *, is_probability: bool
+) -> Exported:
+    num_classes = len(manifest.classes)
+    module = WithOutputs(serving.module, num_classes, serving.is_multilabel, references, is_probability=is_probability)
+    manifest = dataclasses.replace(manifest, outputs=module.eval().specs)
     checks = [(inputs, *module.expected(result)) for inputs, result in references]
     (inputs, expected, scores), stack = checks[0], serving.stack_inputs
     # Before tracing, so that a mistake in the module is not blamed on ONNX.

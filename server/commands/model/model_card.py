@@ -57,6 +57,8 @@ def _rows(card: ModelCard) -> Iterator[Row]:
     yield "created", iso(model.created_s)
     yield from _data_rows(card.data, "in the last round" if model.round else "in the fit")
     yield from _fit_rows(card.fit) if card.fit else ()
+    if threshold := card.describe_threshold():
+        yield "threshold", threshold
     yield "aggregation", card.describe_aggregation()
     yield "privacy", card.describe_privacy()
     for place, values in model.metrics.items():

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fl.arrays import ArrayFile
-from fl.errors import JournalError
+from fl.errors import ConfigError, JournalError
 from fl.journal.checkpoint import model_path
+from fl.metrics.operating_point import OperatingPoint, of_header
 from fl.tasks.weights.frozen import base_of, local_names
 from server.home import Home
 
@@ -20,6 +21,7 @@ class FileFacts(NamedTuple):
     path: str
     base: str = ""
     local_tensors: int = 0
+    operating_point: OperatingPoint | None = None
 
 
 def find(home: Home, number: int, run: str, round_number: int) -> Path:
@@ -33,7 +35,7 @@ def describe(path: Path) -> FileFacts:
     try:
         status = path.stat()
         return _read(path, (status.st_ino, status.st_size, status.st_ctime_ns))
-    except (OSError, JournalError):
+    except (OSError, JournalError, ConfigError):
         return FileFacts(str(path.resolve()))
 
 
@@ -46,5 +48,7 @@ def _candidates(home: Home, number: int, run: str, round_number: int) -> tuple[P
 def _read(path: Path, _version: tuple[int, int, int]) -> FileFacts:
     with ArrayFile(path) as file:
         names = [name for name, _ in file.layout.entries]
+        point = of_header(file.metadata)
     base = base_of(names)
-    return FileFacts(str(path.resolve()), base.digest if base and base.size_bytes else "", len(local_names(names)))
+    digest = base.digest if base and base.size_bytes else ""
+    return FileFacts(str(path.resolve()), digest, len(local_names(names)), point)

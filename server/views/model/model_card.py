@@ -179,6 +179,19 @@ class ModelCard:
         inherited = "; this does not cover the training of the pretrained weights" if is_partial else ""
         return self.privacy.words + inherited
 
+    def describe_threshold(self) -> str:
+        """State the model's threshold and how it was chosen; empty if it has none."""
+        point = self.model.operating_point
+        if point is None:
+            return ""
+        value = f"a score of {point.threshold:.6g}"
+        if point.probability is not None:
+            value = f"a probability of {point.probability:.6g} (log odds {point.threshold:.6g})"
+        if point.metric is None:
+            return f"positive from {value}; supplied with the model"
+        achieved = "" if point.achieved is None else f", and achieved {point.achieved:.3f} on the validation sets"
+        return f"positive from {value}; chosen for a {point.metric} of {point.target}{achieved}"
+
     def describe_aggregation(self) -> str:
         """State whether the centre saw the updates of single sites."""
         seen = "sums" if self.fit else "update"

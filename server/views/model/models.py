@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from fl.aggregation import ancestry
 from fl.config.names import MODEL
 from fl.errors import ConfigError
+from fl.metrics.operating_point import OperatingPoint
 from fl.privacy.guarantee import Guarantee
 from server.home import Home
 from server.scheduler.states import DELETED
@@ -115,6 +116,8 @@ class ModelRow:
     """Set if an admin has erased the weights. No file is at ``path`` then."""
     guarantee: Guarantee | None = None
     """The differential privacy of the model with its ancestors, if a run file with `[privacy]` has trained it."""
+    operating_point: OperatingPoint | None = None
+    """The threshold from which the model predicts the second of two classes."""
 
     def describe_origin(self) -> str:
         """Name the run, and the round if there is one."""

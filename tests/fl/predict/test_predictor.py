@@ -143,7 +143,7 @@ def mix_rows(model):
         (lambda model: setattr(model.graph.node[0], "op_type", "Unknown"), "onnxruntime cannot load the model"),
         (lambda model: model.ClearField("metadata_props"), "has no fedfleet manifest"),
         (lambda model: set_metadata(model, KEY, lambda text: text[:-9]), "manifest is damaged"),
-        (lambda model: set_metadata(model, KEY, lambda text: text.replace('"format": 1', '"format": 4')), "format 4"),
+        (lambda model: set_metadata(model, KEY, lambda text: text.replace('"format": 1', '"format": 5')), "format 5"),
         (lambda model: set_metadata(model, KEY, lambda text: text.replace("age", "size", 1)), "does not match"),
         (lambda model: set_metadata(model, KEY, lambda text: text.replace("number", "date")), "invalid input 'age'"),
         (lambda model: set_metadata(model, KEY, lambda text: text.replace("[0, 1]", "[0, 1, 2]")), "of the shape"),
