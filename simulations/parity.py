@@ -22,6 +22,7 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.policy.owner_policy import OPEN
 from fl.projects.plugins import MODULES_DIRECTORY
+from fl.projects.script import POOLED
 from fl.runfile import RunConfig
 from fl.system.gpu import nvml_check
 from fl.system.text import counted
@@ -195,6 +196,7 @@ def prove(
         engine = _ReplayEngine(
             journal, _replay_config(deployed.config, deployed.state), port, aggregator, credentials=credentials
         )
+        engine.calls_pooled = bool(deployed.state.measured and POOLED in deployed.state.measured.agreed)
         if deployed.state.initialised:
             engine.initial_model.sites = [site for site in deployed.state.initialised.built_by if site in names]
         engine.weight_cap = deployed.state.initialised.weight_cap if deployed.state.initialised else 0

@@ -266,7 +266,9 @@ def _run(
             evaluate_centre=centre_evaluation(config, site_task.task),
             credentials=credentials,
         )
-        engine.exchange.metric_names = of_task(own_task).metric_names
+        outline = of_task(own_task)
+        engine.exchange.metric_names = outline.metric_names
+        engine.calls_pooled = outline.calls_pooled
         if is_batched and isinstance(engine, Engine):
             cohort = private_cohort.BatchedCohort(engine, lambda: site_task.task, world, noise=noise)
             engine.collect = cohort

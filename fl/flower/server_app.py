@@ -115,6 +115,7 @@ def main(grid: Grid, context: Context) -> None:
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
         engine.exchange.metric_names = outline.metric_names
+        engine.calls_pooled = outline.calls_pooled
         if project and project.requirements:
             engine.preflight = partial(_check_requirements, engine.exchange, config, project)
         engine.run()

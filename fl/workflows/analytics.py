@@ -34,6 +34,7 @@ from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
 from fl.metrics.estimates import Intervals
+from fl.projects.script import is_script
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.tags import Tag, with_tag
 from fl.queries import Evaluation, Query, Readiness, RowCount, Statistics, Vote, suppression
@@ -150,6 +151,8 @@ def _answer(
             result["row_count"] = analytics.count_rows(answers, section.count_sites or ())
     elif section.question == "evaluation":
         files = [Path(file) for file in section.models]
+        if is_script(config.task["name"]):  # it cannot count its classes without the model's pooled values
+            analytics.prepare_model(files[0])
         classes = analytics.count_classes(credentials) if config.evaluation.intervals else 0
         analytics.compare(files, section.metrics, answers, classes=classes)
         models = analytics.correct_aurocs(answers.sites)

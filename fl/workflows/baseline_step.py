@@ -29,7 +29,7 @@ from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
 from fl.system.text import counted
-from fl.workflows import complete_model, interval_step
+from fl.workflows import complete_model, interval_step, standardisation
 from fl.workflows.all_sites import AllSites
 from fl.workflows.workflow import Result, Step, Workflow
 
@@ -93,7 +93,8 @@ def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, 
     initial_model = checkpoint.model_path(journal.directory, 0)
     agreed = exchange.agreed
     if journal.state.measured:  # otherwise they belong to the initial model
-        exchange.amend({key: value for key, value in agreed.items() if key not in BORROWED_KEYS})
+        not_borrowed = {key: value for key, value in agreed.items() if key not in BORROWED_KEYS}
+        exchange.amend(standardisation.with_own_values(not_borrowed))
     failures: dict[str, str] = {}
     # After a resume, the sites that have missed the last request get it again.
     for number in range(min(journal.state.baseline_rounds + 1, rounds), rounds + 1):

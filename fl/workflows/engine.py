@@ -60,6 +60,8 @@ class BaseEngine(abc.ABC):
         self.evaluate_centre = evaluate_centre
         self.preflight: Callable[[], None] = lambda: None
         """Checks the sites before any other request. It may wait for them, and so suspend the run."""
+        self.calls_pooled = False
+        """Whether the task is a script that may call ``pooled``. Only then are the sites asked for its calls."""
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
         self.exchange.strategy_name = config.strategy["name"]

@@ -72,6 +72,7 @@ from fl.workflows import (
     finer_bins,
     head_start,
     personalisation,
+    pooled_values,
     progress_checks,
     retained_models,
     standardisation,
@@ -276,6 +277,9 @@ class Engine(BaseEngine):
                 overrides = standardisation.of_model(model)
         if not overrides and self.config.data and self.config.data.needs_query:
             overrides = self._data_statistics()
+        if not overrides and self.calls_pooled and not self.state.initialised:
+            measured = self.state.measured or pooled_values.compute(self.exchange, self.config, self.credentials)
+            overrides = measured.agreed if measured else {}
         self.exchange.amend(overrides)
         centre: object = self.evaluate_centre
         if overrides and isinstance(centre, Amendable):

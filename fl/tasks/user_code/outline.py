@@ -65,6 +65,8 @@ class Outline:
     """For a script: the names that it passes to ``setting``. ``*`` stands for a name that it computes."""
     metric_names: tuple[str, ...] = ()
     """The names under which it may report metrics."""
+    calls_pooled: bool = False
+    """It is a script that may call ``pooled``."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -161,7 +163,12 @@ def _of_script(files: Mapping[str, bytes]) -> Outline:
         name = call.args[0] if call.args else None
         settings.add(str(name.value) if isinstance(name, ast.Constant) else "*")
     metric_names = candidates.in_source(trees)
-    return Outline(attributes=frozenset(settings), script_settings=frozenset(settings), metric_names=metric_names)
+    return Outline(
+        attributes=frozenset(settings),
+        script_settings=frozenset(settings),
+        metric_names=metric_names,
+        calls_pooled=script.calls_pooled(files),
+    )
 
 
 def _is_reassigned(variable: str, trees: Mapping[str, ast.Module]) -> bool:

@@ -20,7 +20,7 @@ from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.policy.owner_policy import OPEN
-from fl.projects.script import is_script
+from fl.projects.script import OWN_VALUES, POOLED, is_script
 from fl.protocol.operations import IS_IDLE, Evaluate, Initialise, Operation, Train
 from fl.protocol.port import Reply, Request
 from fl.protocol.site_state import StateRef
@@ -91,6 +91,8 @@ class _Session:
     def _create_task(self) -> Task:
         config = self._config
         task = registry.create(config.task["name"], options(config.task), search_path=self._bundle)
+        if is_script(config.task["name"]):
+            return task.with_options({POOLED: OWN_VALUES})
         if not (config.data and config.data.needs_query):
             return task
         path = self._order.models / "overrides.json"
