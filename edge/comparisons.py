@@ -48,14 +48,19 @@ def _view(stored: StoredRun, comparison: SiteComparison) -> ComparisonView:
     answered = dict.fromkeys([next(iter(metrics)), *available[:1]])
     # Fractions share an axis. A loss or an error has a unit of its own.
     plotted = [name for name in available if name in FRACTIONS] if set(available[:1]) <= set(FRACTIONS) else []
+    limit = "up to " if comparison.chosen_round else ""
     notes = [
-        f"the site trained alone for {counted(comparison.rounds, 'round')}; "
+        f"the site trained alone for {limit}{counted(comparison.rounds, 'round')}; "
         f"both models were tested on its {comparison.units}",
         "the intervals cover the sampling of that test set, but not the randomness of training",
         *tables.comparison_causes(metrics),
     ]
+    if comparison.chosen_round:
+        notes.append(f"by the run's rule, the site's own model is that of its round {comparison.chosen_round}")
+    if comparison.threshold is not None:
+        notes.append(f"each model has its own threshold; that of the site's is a score of {comparison.threshold:.6g}")
     if comparison.is_selected:
-        notes.append("this test set also helped to decide when the federated training stopped, which may favour it")
+        notes.append("this test set also helped to select the models, so their results may be optimistic")
     return ComparisonView(
         stored=stored,
         comparison=comparison,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fl.aggregation import cohort
+from fl.config import unknown
 from fl.errors import ConfigError
 from fl.journal.checkpoint import BlockAggregator
 from fl.projects.script import is_script
@@ -29,7 +30,10 @@ def check_site_count(config: RunConfig, aggregator: BlockAggregator, names: Sequ
     if not config.kind.has_rounds:
         return
     chosen = set(config.round.sites)
-    available = len(chosen.intersection(names)) if chosen else len(names)
+    external = config.evaluation.external_sites or ()
+    if absent := next((name for name in external if name not in names), None):
+        raise unknown("site in evaluation.external_sites", absent, list(names[:1000]))
+    available = len(chosen.intersection(names).difference(external)) if chosen else len(names) - len(external)
     add_sites = "name more existing sites in round.sites" if chosen else "simulate more sites"
     site_minimum.check(config, available, add_sites)
     minimum = aggregator.minimum_updates()

@@ -13,7 +13,7 @@ from fl.journal import events
 from fl.journal.event_log import EVENTS, Journal, load_config, read
 from fl.journal.state import RunState
 from fl.runfile import RunConfig
-from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions, with_task_study
 from fl.tasks.base import Task
 from fl.tasks.user_code.outline import of_task
 from simulations.engine import isolation
@@ -61,6 +61,7 @@ def open_journal(directory: Path, config: RunConfig, virtual: VirtualTime | None
         outline = of_task(task)
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
+        config = with_task_study(config, outline)
         # An empty table marks the journal of a run file as simulated.
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
     known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases

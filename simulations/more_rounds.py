@@ -80,6 +80,8 @@ def _obstacle(config: RunConfig, state: RunState, length_attribute: str, *, is_t
         return "rounds can only be added"
     if state.stopped:
         return "it has stopped early"
+    if config.evaluation.final_test or config.evaluation.threshold_for or config.evaluation.external_sites:
+        return "its model has been chosen, and a final test, a threshold or an external site describes that one"
     if config.privacy:
         return "[privacy] has divided the budget among the original rounds"
     if config.round.count_late:

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -97,10 +98,16 @@ class SimulatedRun(RunState):
 
         A metric that no evaluation measured has the prefix ``training_``, and one of the sites' personalised models
         ``personalised_``. A private run evaluates at the sites one round late, so those are the previous model's.
-        Its ``epsilon`` covers the model's ancestors.
+        Its ``epsilon`` covers the model's ancestors. With a final test, a threshold, or intervals after early
+        stopping, they are those of the run's table.
         """
         if self.measured and not self.planned_rounds:
             return RESULT_FORMATS[self._config().kind].figures(self.query_result())
+        table = self.evidence
+        if table and (table.is_test or table.operating_point or table.round != self.committed_rounds):
+            estimates = table.intervals.models[0] if table.intervals.models else {}
+            if values := {name: math.nan if it.value is None else it.value for name, it in estimates.items()}:
+                return values
         personalised = self.personalised.metrics if self.personalised else {}
         metrics = {
             f"training_{name}" if place == "training" and name != "epsilon" else name: value

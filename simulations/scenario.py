@@ -462,6 +462,10 @@ def with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     limits = stored.privacy.metric_limits if stored.privacy else {}
     if "loss" in limits and config.privacy and config.privacy.metric_limits == renamed_limits(limits):
         config = dataclasses.replace(config, privacy=dataclasses.replace(config.privacy, metric_limits=limits))
+    found = {key: getattr(stored.evaluation, key) for key in ("final_test", "group_name")}
+    unset = {key: value for key, value in found.items() if value and getattr(config.evaluation, key) is None}
+    if unset:
+        config = dataclasses.replace(config, evaluation=dataclasses.replace(config.evaluation, **unset))
     if stored.privacy:
         config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))

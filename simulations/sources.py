@@ -15,7 +15,7 @@ from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
 from fl.projects import plugins
-from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions
+from fl.runfile.ineffective_keys import with_resolved_overlap, with_task_directions, with_task_study
 from fl.runfile.population import PopulationConfig, read_fleet, site_paths
 from fl.runfile.raw_tables import settings as settings
 from fl.system.files import timestamped_path
@@ -188,6 +188,7 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
         outline = of_task(create_task(config, search_path)) if ":" in name else Outline()
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
+        config = with_task_study(config, outline)
         Journal.create(directory, config.to_dict()).close()
         plugins.write_files(modules, directory / plugins.MODULES_DIRECTORY)
     try:

@@ -127,6 +127,9 @@ def may_overlap(trained: str, used: str) -> bool:
         return True
     if now.is_empty:
         return False
+    if now.validation:
+        return before != now
+    before = before.final_test()
     if now.folds and (before.folds, before.fold) != (now.folds, now.fold):
         return True
     if before.hashed_fraction is None or now.hashed_fraction is None:

@@ -5,6 +5,7 @@ The round engine and the workflows reach the sites through one ``Exchange``. Its
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -17,7 +18,7 @@ from fl.aggregation.waiting.site_waits import MIN_RETRY_S, Waiter
 from fl.aggregation.waiting.site_waits import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
 from fl.aggregation.waiting.wait_window import Window as Window
 from fl.causes import Cause
-from fl.data.holdout import BY_KEYS, parse_split
+from fl.data.holdout import BY_KEYS, holdout_of, parse_split
 from fl.errors import ConfigError, RunError, StorageError
 from fl.journal import events, live
 from fl.journal.event_log import Journal, load_config
@@ -96,6 +97,18 @@ class Exchange(Waiter):
             raise RunError(f"{type(self.sites).__name__} cannot send [holdout] to sites", hint="give it a use_split")
         elif method == data_checks.POSITION:
             self.warn(f"{type(self.sites).__name__} cannot send the split method to sites; give it a method use_split")
+
+    @contextlib.contextmanager
+    def at_external(self, sites: Collection[str]) -> Iterator[None]:
+        """Reach only these of the ``external`` sites in a block, with all their examples as the evaluation set."""
+        only, split, lineage = self._only, self.split, self._lineage
+        self._only = self.outages.also_needed = frozenset(sites)
+        self.use_split(holdout_of(split).all_examples().as_split(), None, is_by_content=self.splits_by_content)
+        try:
+            yield
+        finally:
+            self._only, self.outages.also_needed = only, ()
+            self.use_split(split, lineage, is_by_content=self.splits_by_content)
 
     def warn(self, warning: str) -> None:
         """Record a warning about the run, once."""

@@ -124,3 +124,14 @@ def kind_of(tables: Mapping[str, Any] | None = None, *, stored_kind: str = "run"
 def is_masked(tables: Mapping[str, Any]) -> bool:
     """Return whether a stored run file has secure aggregation: a ``[secagg]`` table, and not ``false`` or nothing."""
     return isinstance(tables.get("secagg"), Mapping)
+
+
+def external_sites(tables: Mapping[str, Any]) -> list[str]:
+    """Return the sites that only test the model of a stored run file."""
+    return list((tables.get("evaluation") or {}).get("external_sites") or ())
+
+
+def named_sites(tables: Mapping[str, Any]) -> list[str] | None:
+    """Return the only sites that a stored run file may ask, with the external ones; ``None`` if it may ask any."""
+    sites = tables.get("round", {}).get("sites")
+    return [*sites, *external_sites(tables)] if sites else None

@@ -27,7 +27,7 @@ MAX_FOLDS, MAX_VALUES, MAX_NAME_LENGTH = 100, 100, 200
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Holdout:
-    """The ``[holdout]`` table: each site's test set, and the fold for cross-validation.
+    """The ``[holdout]`` table: each site's test set, and its validation set or fold.
 
     Set at most one of ``fraction``, ``column``, ``file`` and ``folder``.
     """
@@ -52,6 +52,10 @@ class Holdout:
     folder: str | None = None
     """The name of the folder that is the test set. The only other folder in a site's directory is the training set."""
 
+    validation: Annotated[float | None, Range(above=0, below=1)] = None
+    """Fraction of the other examples on which the rounds are evaluated. The test set is then used only once, for the
+    model that they choose."""
+
     folds: Annotated[int | None, Range(at_least=2, at_most=MAX_FOLDS)] = None
     """Number of folds for cross-validation. They divide the examples outside the test set, which is then not used."""
 
@@ -66,6 +70,9 @@ class Holdout:
         self._check_column()
         for key in ("column", "file", "folder"):
             _check_name(key, getattr(self, key))
+        if self.validation and (self.folds or self.fraction in (0, 1)):
+            other = "holdout.folds" if self.folds else f"holdout.fraction = {self.fraction:g}"
+            raise ConfigError(f"holdout.validation cannot be combined with {other}", hint="leave one of them out")
         if self.folds is None and self.fold is not None:
             raise ConfigError("holdout.fold requires holdout.folds", hint="folds = 5")
         if self.folds is not None:
@@ -123,18 +130,22 @@ class Holdout:
     @property
     def splits_by_hash(self) -> bool:
         """Whether a hash divides some examples between training and evaluation."""
-        return bool(self.folds) or self.hashed_fraction not in (None, 0, 1)
+        return bool(self.folds or self.validation) or self.hashed_fraction not in (None, 0, 1)
 
     def all_examples(self) -> Holdout:
         """Return the holdout that evaluates on every example of a site, including both of its files or folders."""
         return Holdout(fraction=1.0, file=self.file, folder=self.folder)
 
+    def final_test(self) -> Holdout:
+        """Return the holdout that evaluates on the test set, instead of the validation set."""
+        return dataclasses.replace(self, validation=None)
+
     def covers(self, other: Holdout) -> bool:
-        """Whether ``other`` is this holdout, any of its folds, or its test set without the folds."""
+        """Whether ``other`` is this holdout, any of its folds, or its test set without the folds or validation."""
         if self.folds and other.folds == self.folds:
             return dataclasses.replace(self, fold=other.fold) == other
         test_set = dataclasses.replace(self, folds=None, fold=None)
-        return other == self or (other == test_set and not test_set.is_default)
+        return other in (self, self.final_test()) or (other == test_set and not test_set.is_default)
 
     def check_private(self) -> None:
         """Refuse a test set that the data marks, because a private run releases the exact size of each set.

@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
+from typing import Any
 
 from fl.journal.state import RunState
-from fl.metrics import Metrics, direction_of, loss_name, main_metric, reported_name
+from fl.metrics import Metrics, direction_of, loss_name, main_metric, reported_name, selection
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,27 +42,31 @@ def best_round(
         return None
     sign = 1 if direction == "higher" else -1
     for at in ("sites", "centre"):
-        values = (
-            (value_of(metric, entry.evaluated[at].metrics), number)
-            for number, entry in rounds.items()
-            if at in entry.evaluated
-        )
-        if finite := [(sign * value, number) for value, number in values if math.isfinite(value)]:
-            _, number = max(finite, key=lambda pair: (comparable(pair[0]), pair[1]))
+        numbers = [number for number, entry in sorted(rounds.items()) if at in entry.evaluated]
+        values = [sign * value_of(metric, rounds[number].evaluated[at].metrics) for number in numbers]
+        if (index := selection.best_index(values)) is not None:
+            number = numbers[index]
             metrics = rounds[number].evaluated[at].metrics
             name = metric if metric in metrics else reported_name(metric, metrics)
             return BestRound(number, name, metrics[name], at)
     return None
 
 
-def comparable(value: float) -> float:
-    """Remove the error of adding up the sites' values, so that equal accuracies are a tie with and without masks.
+def chosen_round(state: RunState, config: Mapping[str, Any]) -> BestRound | None:
+    """Return the best round if its model is the run's result: with a final test or early stopping.
 
-    Example:
-        >>> comparable(0.1 + 0.2) == comparable(0.3)
-        True
+    Otherwise the result is the last model, which the data of its figures has not selected.
     """
-    return float(f"{value:.12g}")
+    evaluation = config.get("evaluation") or {}
+    if not ((evaluation.get("final_test") or evaluation.get("patience")) and config["journal"].get("keep_best")):
+        return None
+    return best_round(state, evaluation.get("best_by"), directions=evaluation.get("directions"))
+
+
+def described_round(state: RunState, config: Mapping[str, Any]) -> int:
+    """Return the round whose model the steps after the last one describe."""
+    chosen = chosen_round(state, config)
+    return chosen.round if chosen else state.committed_rounds
 
 
 def value_of(metric: str, metrics: Metrics) -> float:

@@ -51,7 +51,8 @@ from fl.journal.environment import environment
 from fl.journal.events import Event
 from fl.journal.state import Record, RunState
 from fl.metrics.diagnostic import Tables
-from fl.metrics.estimates import Evidence
+from fl.metrics.estimates import Evidence, ExternalResult
+from fl.metrics.operating_point import OperatingPoint
 from fl.protocol.contributors import Count
 from fl.system.files import Lock, state_directory, storage_error, sync_directory, write_atomic
 from fl.system.files.file_errors import reading, writing
@@ -439,7 +440,9 @@ def encode(record: Record, previous: str) -> tuple[bytes, str]:
         value = getattr(event, name)
         if name not in optional or value:
             fields[name] = value
-        if isinstance(value, Evidence | Count) or (isinstance(value, Tables) and name in fields):
+        if isinstance(value, Evidence | ExternalResult | OperatingPoint | Count) or (
+            isinstance(value, Tables) and name in fields
+        ):
             fields[name] = to_dict(value)
     for name in texts:
         if isinstance(text := fields.get(name), str):

@@ -15,7 +15,8 @@ from fl.config import load
 from fl.errors import JournalError
 from fl.journal import upgrade
 from fl.metrics.diagnostic import Tables
-from fl.metrics.estimates import Evidence
+from fl.metrics.estimates import Evidence, ExternalResult
+from fl.metrics.operating_point import OperatingPoint
 from fl.protocol.contributors import Count
 
 FORMAT = 2
@@ -531,14 +532,31 @@ class ContinuedWithout(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EvidenceComputed(Event):
-    """The last model's confidence intervals and curves, and its comparison with the sites' local baselines."""
+    """The chosen model's confidence intervals and curves, and its comparison with the sites' local baselines."""
 
     evidence: Evidence
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ThresholdChosen(Event):
+    """The model of this round has this operating point, or none for this ``cause``."""
+
+    round: int
+    operating_point: OperatingPoint | None = None
+    cause: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ExternallyTested(Event):
+    """A site that only tests has answered, or the run has continued without it."""
+
+    site: str
+    result: ExternalResult
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCompleted(Event):
-    """A round's model file now has this digest: frozen parameters were added, or it is a run's only model."""
+    """A round's model file now has this digest: something was added to it, or it is a run's only model."""
 
     round: int
     model_digest: str
@@ -627,6 +645,8 @@ KINDS: dict[str, type[Event]] = {
     "baseline_answered": BaselineAnswered,
     "continued_without": ContinuedWithout,
     "evidence_computed": EvidenceComputed,
+    "threshold_chosen": ThresholdChosen,
+    "externally_tested": ExternallyTested,
     "model_completed": ModelCompleted,
     "rounds_planned": RoundsPlanned,
     "rounds_discarded": RoundsDiscarded,

@@ -14,7 +14,7 @@ from fl.journal.critical_path import CriticalPath
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
-from fl.metrics.estimates import Evidence
+from fl.metrics.estimates import Evidence, ExternalResult
 from fl.protocol.approval import is_pending
 from fl.protocol.tags import Tag, has_tag
 
@@ -173,6 +173,8 @@ class RunState:
         continued_without: The sites that a user has told the final steps not to wait for.
         progress: The number of ``PROGRESS_EVENTS``.
         evidence: Set when the intervals and the comparison with those baselines are known.
+        threshold: Set when the threshold of ``evaluation.threshold_for`` was chosen.
+        external: The results of the sites that only test.
     """
 
     created: events.RunCreated | None = None
@@ -216,6 +218,8 @@ class RunState:
     continued_without: set[str] = dataclasses.field(default_factory=set, kw_only=True)
     progress: int = dataclasses.field(default=0, kw_only=True, compare=False, repr=False)
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
+    threshold: events.ThresholdChosen | None = dataclasses.field(default=None, kw_only=True)
+    external: dict[str, ExternalResult] = dataclasses.field(default_factory=dict, kw_only=True)
     charged_rho: float = dataclasses.field(default=0.0, kw_only=True)
     charged_rounds: set[int] = dataclasses.field(default_factory=set, kw_only=True)
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
@@ -300,6 +304,10 @@ class RunState:
                 self.continued_without.update(event.sites)
             case events.EvidenceComputed() as event:
                 self.evidence = event.evidence
+            case events.ThresholdChosen() as event:
+                self.threshold = event
+            case events.ExternallyTested() as event:
+                self.external[event.site] = event.result
             case events.ClassesCounted() as event:
                 self.classes = event
             case events.TrialEnded() as event:
@@ -447,6 +455,11 @@ class RunState:
         evaluations = (entry.evaluated.get("sites") for entry in self.rounds.values())
         return not any(event and event.num_examples for event in evaluations)
 
+    @property
+    def result_round(self) -> int:
+        """The round whose model is the run's result: that of its table, or else the last."""
+        return self.evidence.round if self.evidence else self.committed_rounds
+
     def evaluating_sites(self, number: int) -> set[str]:
         """Return the sites behind a round's evaluation. Masked and private metrics arrive with the next updates."""
         if (released := self.rounds[number].evaluating_sites) is not None:
@@ -506,9 +519,13 @@ class RunState:
         """SHA-256 of the newest committed model file. A Flower app has none until its final model is stored."""
         if self.is_app:
             return self.final_model.model_digest if self.final_model else None
-        if self.committed_rounds in self.completed_models:
-            return self.completed_models[self.committed_rounds]
-        last = self.rounds[self.committed_rounds].committed if self.committed_rounds else None
+        return self.digest_of(self.committed_rounds)
+
+    def digest_of(self, number: int) -> str | None:
+        """Return the SHA-256 of a committed round's model file, in a run of a run file."""
+        if number in self.completed_models:
+            return self.completed_models[number]
+        last = self.rounds[number].committed if number else None
         return last.model_digest if last else self.initialised.digest if self.initialised else None
 
     @property

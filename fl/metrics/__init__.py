@@ -28,6 +28,7 @@ CLIPPED_LOSS = "clipped_loss"
 _KNOWN_DIRECTIONS = {
     **dict.fromkeys(("accuracy", "acc", "balanced_accuracy", "f1", "auroc", "auc", "auprc"), "higher"),
     **dict.fromkeys(("sensitivity", "specificity", "precision", "recall", "r2", "c_index"), "higher"),
+    **dict.fromkeys(("positive_predictive_value", "negative_predictive_value"), "higher"),
     **dict.fromkeys(("loss", "mse", "rmse", "mae", "brier", "calibration_error", "perplexity", "deviance"), "lower"),
     **dict.fromkeys(("poisson_deviance", "epsilon", CLIPPED_LOSS), "lower"),
 }

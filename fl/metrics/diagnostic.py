@@ -1,4 +1,4 @@
-"""Sensitivity, specificity and calibration, computed from the pooled counts of ``fl.metrics.pooled``.
+"""Sensitivity, specificity, predictive values and calibration, from the pooled counts of ``fl.metrics.pooled``.
 
 Of two classes, the second is the positive one. With more, each class is taken against the rest and the results are
 averaged. The calibration curve uses the score histograms of the AUROC, so it discloses nothing beyond them.
@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeVar
 
 import numpy as np
 
@@ -18,7 +19,11 @@ from fl.arrays import F64
 
 MATRIX, CURVE = "confusion_matrix", "calibration_curve"
 
-TABLE_OF = {"sensitivity": MATRIX, "specificity": MATRIX, "calibration_error": CURVE, "brier": CURVE}
+PPV, NPV = "positive_predictive_value", "negative_predictive_value"
+
+OF_MATRIX = ("sensitivity", "specificity", PPV, NPV)
+
+TABLE_OF = {**dict.fromkeys(OF_MATRIX, MATRIX), "calibration_error": CURVE, "brier": CURVE}
 """The table behind each metric. Unless ``evaluation.metrics`` also names the table, a custom task's ratio metric
 of the same name takes precedence."""
 
@@ -26,6 +31,8 @@ MAX_MATRIX_CLASSES = 30
 """A model with more classes has a sensitivity and a specificity, but no confusion matrix."""
 
 RISK_GROUPS = 10
+
+_Count = TypeVar("_Count", float, F64)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -54,20 +61,33 @@ class Tables:
         return bool(self.confusion_matrix or self.calibration_curve or self.left_out)
 
 
-def sensitivity(actual: Mapping[int, float], hits: Mapping[int, float], classes: Iterable[int]) -> float:
-    """Return the mean recall of those of ``classes`` that occur; NaN if none does."""
-    return mean(hits.get(label, 0) / actual[label] for label in classes if actual.get(label))
+def ratio_of(name: str, hits: _Count, actual: _Count, predicted: _Count, total: _Count) -> tuple[_Count, _Count]:
+    """Return the numerator and denominator of one of ``OF_MATRIX`` for one class, from totals or for each example.
+
+    Example:
+        >>> ratio_of("specificity", 8, 10, 14, 100)
+        (84, 90)
+    """
+    true_negatives = total - actual - predicted + hits
+    return {
+        "sensitivity": (hits, actual),
+        "specificity": (true_negatives, total - actual),
+        PPV: (hits, predicted),
+        NPV: (true_negatives, total - predicted),
+    }[name]
 
 
-def specificity(
-    actual: Mapping[int, float], hits: Mapping[int, float], predicted: Mapping[int, float], classes: Iterable[int]
+def proportion(
+    name: str,
+    actual: Mapping[int, float],
+    hits: Mapping[int, float],
+    predicted: Mapping[int, float],
+    classes: Iterable[int],
 ) -> float:
-    """Return the mean true negative rate of those of ``classes`` that have negative examples; NaN if none does."""
+    """Return the mean of one of ``OF_MATRIX`` over those of ``classes`` for which it is defined; NaN for none."""
     total = sum(actual.values())
-    negatives = {label: total - actual.get(label, 0) for label in classes}
-    return mean(
-        1 - (predicted.get(label, 0) - hits.get(label, 0)) / count for label, count in negatives.items() if count
-    )
+    ratios = (ratio_of(name, hits.get(it, 0.0), actual.get(it, 0.0), predicted.get(it, 0.0), total) for it in classes)
+    return mean(above / below for above, below in ratios if below)
 
 
 def calibration_error(curves: Sequence[tuple[F64, F64]], risks_K: F64) -> float:

@@ -9,7 +9,8 @@ import dataclasses
 import math
 
 from fl.metrics import distributions
-from fl.metrics.diagnostic import RiskGroup
+from fl.metrics.diagnostic import OF_MATRIX, RiskGroup
+from fl.metrics.operating_point import OperatingPoint
 from fl.system.text import counted
 
 LEVEL = 0.95
@@ -25,7 +26,7 @@ NO_METRICS = "the sites revealed none of the task's metrics; with [secagg], list
 VARYING_ORDER = "two evaluations of one model give the examples' values in another order, or other values"
 NO_VARIATION = "all patients or rows give the same result"
 
-FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", "sensitivity", "specificity")
+FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", *OF_MATRIX)
 """The built-in metrics whose intervals are cut at 0 and 1."""
 
 _ROUNDING = 1e-7
@@ -54,16 +55,23 @@ class Units:
     rows: int = 0
     sites: int = 0
     sites_with_patients: int = 0
-    """The sites whose unit is the patient. At the others it is the row."""
+    """The sites whose unit is a group of rows, such as a patient. At the others it is the row."""
+    group_name: str | None = None
+    """What a group is, unless it is a patient."""
+
+    @property
+    def group(self) -> str:
+        """The word for one group."""
+        return self.group_name or "patient"
 
     def __str__(self) -> str:
         rows = counted(self.rows, "row")
         if not self.sites_with_patients:
             return f"{rows}, which are assumed to be independent"
         if self.sites_with_patients == self.sites:
-            return f"{counted(self.count, 'patient')} with {rows}"
+            return f"{counted(self.count, self.group)} with {rows}"
         where = f"{self.sites_with_patients} of {self.sites} sites"
-        return f"{self.count:,} units: patients at {where}, and rows, assumed to be independent, at the others"
+        return f"{self.count:,} units: {self.group}s at {where}, and rows, assumed to be independent, at the others"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +80,7 @@ class Intervals:
 
     units: Units | None = None
     models: tuple[dict[str, MetricEstimate], ...] = ()
-    """By metric, for each model."""
+    """By metric, for each model. Without ``units`` they have only values, or are absent."""
     differences: dict[str, MetricEstimate] = dataclasses.field(default_factory=dict)
     """For two models: the first minus the second."""
     cause: str = ""
@@ -99,6 +107,8 @@ class Baseline:
     """What the centre learns of the local models."""
 
     rounds: int
+    is_selected: bool | None = None
+    """Whether each site's validation chose its model among those rounds."""
     units: Units | None = None
     metrics: dict[str, LocalComparison] = dataclasses.field(default_factory=dict)
     """The means over the sites, weighted by their evaluation rows."""
@@ -108,6 +118,15 @@ class Baseline:
     """Why the centre has no comparison."""
     without: tuple[str, ...] = ()
     """The sites that trained the federated model, but have no local baseline."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ExternalResult:
+    """The chosen model at one site that only tests."""
+
+    intervals: Intervals
+    rows: int = 0
+    confusion_matrix: tuple[tuple[int, ...], ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,6 +146,15 @@ class Evidence:
     curve_rows: int = 0
     """The rows behind both curves and the AUROC. A site may withhold its histograms."""
     baseline: Baseline | None = None
+    is_test: bool | None = None
+    """Whether the figures are those of a final test, and not of the sets that evaluated the rounds."""
+    chosen_by: str | None = None
+    """The metric at the sites that chose the round, if one did."""
+    operating_point: OperatingPoint | None = None
+    """The threshold at which all figures were taken."""
+    confusion_matrix: tuple[tuple[int, ...], ...] | None = None
+    external: dict[str, ExternalResult] | None = None
+    """By site. The journal has them as events of their own, and a run's summary has them here."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -16,8 +16,8 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 
-PATIENTS = "patients"
-"""The key under which a user's evaluation may return each example's patient."""
+GROUP_KEYS = ("groups", "patients")
+"""The keys under which a user's evaluation may return each example's group, such as its patient."""
 
 Values = dict[str, tuple[F64, F64]]
 """By metric, each example's numerator and denominator. Those of a mean have the denominator 1."""

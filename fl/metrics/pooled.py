@@ -29,7 +29,7 @@ from fl.config import unknown
 from fl.config.key_matching import closest
 from fl.config.task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
-from fl.metrics import APPROXIMATE_AUROC, diagnostic, example_parts, merged_bins, score_bins
+from fl.metrics import APPROXIMATE_AUROC, decisions, diagnostic, example_parts, merged_bins, score_bins
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
 from fl.metrics.score_bins import BINS
 from fl.system.text import counted
@@ -43,7 +43,7 @@ RANKING_METRICS = ("auroc", "auprc")
 MEAN_METRICS = ("loss", "accuracy", "mae")
 """The metrics that built-in tasks report without ``evaluation.metrics``, as far as they apply."""
 
-NEED_COUNTS = {"balanced_accuracy", "f1", "sensitivity", "specificity", MATRIX}
+NEED_COUNTS = {"balanced_accuracy", "f1", *diagnostic.OF_MATRIX, MATRIX}
 NEED_HISTOGRAMS = {"auroc", "auprc", "calibration_error", CURVE}
 
 Sums = Mapping[str, float]
@@ -71,6 +71,9 @@ WITHHELD_COUNTS, WITHHELD_MATRIX = "withheld_counts", "withheld_matrix"
 so the other sites' total would be biased."""
 
 SUPPRESSION_SUMS = (MERGED, MERGED_PEOPLE, WITHOUT_COUNTS, WITHOUT_SCORES, WITHHELD_COUNTS, WITHHELD_MATRIX)
+
+OWN_SCORES = "own_scores"
+"""Counts the sites whose scores are no log odds."""
 
 RISKS, RISK_ERROR2 = "risks", "risk_error2"
 """The number of examples behind the Brier score, and the sum of their squared errors."""
@@ -226,6 +229,11 @@ def class_count(task: Mapping[str, Any]) -> int:
     return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 
 
+def may_have_two_classes(task: Mapping[str, Any]) -> bool:
+    """Whether a built-in ``[task]`` table has two classes, or leaves their number to the data."""
+    return not _is_regression(task) and class_count(task) in (0, 2)
+
+
 def check_scores(names: Iterable[str], scores_NC: F64, targets_N: I64) -> None:
     """Raise a ``TaskError`` unless there is a score for each class, and a class for each example."""
     if scores_NC.ndim != 2 or scores_NC.shape[1] < 2 or targets_N.shape != scores_NC.shape[:1]:
@@ -255,14 +263,14 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     num_classes = scores_NC.shape[1]
     cells: dict[str, I64] = {"finite": np.asarray(is_finite, np.int64), "actual": targets_N}
     if examples := example_parts.current():
-        cells["predicted"] = scores_NC.argmax(1)
+        cells["predicted"] = decisions.predicted(scores_NC)
         examples.cells.append(cells)
         if examples.wants_scores:
             examples.scores.append((scores_NC, targets_N))
     if MATRIX in wanted or derivable(wanted):
         found[f"model{num_classes}"] = len(targets_N)
     if wanted & NEED_COUNTS:
-        predicted_N = scores_NC.argmax(1)
+        predicted_N = decisions.predicted(scores_NC)
         for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
             found |= _nonzero_counts(key, np.bincount(classes, minlength=num_classes))
         if MATRIX in wanted and num_classes <= diagnostic.MAX_MATRIX_CLASSES:
@@ -314,6 +322,13 @@ def has_coarse_bins(sums: Sums, *, is_strict: bool = False) -> bool:
         return bool(sums.get(UNEQUAL, 0.0) > score_bins.MAX_MERGED_TIES * num_scores)
     few_pairs = 0 if is_strict else score_bins.FEW_PAIRS
     return any(score_bins.is_too_coarse(*curve, _unequal_share(sums), few_pairs=few_pairs) for curve in curves)
+
+
+def has_crowded_bins(sums: Sums, *, is_first: bool) -> bool:
+    """Whether so many unequal scores share a bin that finer ones would give a better threshold, for any target."""
+    counts_K = np.sum([part for curve in histograms(sums).values() for part in curve] or [np.zeros(BINS)], axis=0)
+    is_beyond_range = is_first and counts_K[0] + counts_K[-1] > 0
+    return bool(is_beyond_range or sums.get(UNEQUAL, 0.0) > score_bins.MAX_THRESHOLD_TIES * counts_K.sum())
 
 
 def _unequal_share(sums: Sums) -> float:
@@ -466,6 +481,8 @@ def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
         return "no site's evaluation set has an event that precedes another row's time"
     if name not in (*of_classes(names, sums), *REGRESSION_METRICS):
         return NO_DENOMINATOR
+    if name in (diagnostic.PPV, diagnostic.NPV) and by_class(sums, "there"):
+        return f"the model predicts no {name.partition('_')[0]} case"
     if TABLE_OF.get(name) == MATRIX and by_class(sums, "there"):
         return f"the evaluation set has no {'positive' if name == 'sensitivity' else 'negative'} case"
     if name == "calibration_error" and _lacks_curves(sums):
@@ -489,10 +506,8 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
         return math.nan if _lacks_curves(sums) else diagnostic.calibration_error(*risk_curves(sums))
     if table == MATRIX or name in ("balanced_accuracy", "f1"):
         actual, hit, predicted = (by_class(sums, key) for key in ("there", "hit", "said"))
-        if name == "sensitivity":
-            return diagnostic.sensitivity(actual, hit, classes_with_curves(num_classes(sums)))
-        if name == "specificity":
-            return diagnostic.specificity(actual, hit, predicted, classes_with_curves(num_classes(sums)))
+        if table:
+            return diagnostic.proportion(name, actual, hit, predicted, classes_with_curves(num_classes(sums)))
         if name == "balanced_accuracy":
             return mean(hit.get(label, 0) / count for label, count in actual.items())
         return mean(

@@ -28,6 +28,11 @@ def finer_edges(sums: pooled.Sums, edges: Edges | None) -> dict[str, tuple[float
     """Return the bins for the next pass, given the sums and the bins of the last; ``None`` if none is needed."""
     if sums.get(pooled.BAD) or not pooled.has_coarse_bins(sums, is_strict=edges is not None):
         return None
+    return edges_at_quantiles(sums, edges)
+
+
+def edges_at_quantiles(sums: pooled.Sums, edges: Edges | None) -> dict[str, tuple[float, ...]]:
+    """Return the bins that divide the pooled scores evenly, given the sums and the bins of the last pass."""
     return {
         str(label): score_bins.at_quantiles(positives_K + negatives_K, (edges or {}).get(str(label)))
         for label, (positives_K, negatives_K) in sorted(pooled.histograms(sums).items())

@@ -36,6 +36,9 @@ FEW_PAIRS = 8
 MAX_MERGED_TIES = 0.02
 """Merged bins (``data.min_cell``) are ties at any width. Then only this share of a site's pairs counts as crowded."""
 
+MAX_THRESHOLD_TIES = 0.005
+"""The share of a site's pairs that may be unequal and in one bin of the histograms from which a threshold is read."""
+
 MAX_PASSES = 7
 
 TOO_COARSE = f"so many unequal scores share a bin that their order could change it by more than {TOLERANCE}"
@@ -95,6 +98,11 @@ def default_centres() -> F64:
     return np.sinh((np.arange(BINS) + 0.5 - BINS / 2) / BINS_PER_UNIT)
 
 
+def default_edges() -> F64:
+    """Return the log odds between the default bins."""
+    return np.sinh((np.arange(1, BINS) - BINS / 2) / BINS_PER_UNIT)
+
+
 def bins_of(label: int, scores_N: F64) -> I64:
     """Return the bin of each score of a class in the running evaluation."""
     edges_E: Sequence[float] | F64 | None = (_current.get() or {}).get(str(label))
@@ -144,7 +152,7 @@ def is_too_coarse(positives_K: F64, negatives_K: F64, unequal_share: float, *, f
 
 def at_quantiles(counts_K: F64, edges_E: Sequence[float] | None) -> tuple[float, ...]:
     """Return new edges that divide a histogram evenly, given its own ``edges_E``, or none for the default."""
-    own_E = np.sinh((np.arange(1, BINS) - BINS / 2) / BINS_PER_UNIT) if edges_E is None else np.asarray(edges_E)
+    own_E = default_edges() if edges_E is None else np.asarray(edges_E)
     bounds = _position(np.concatenate([[-np.inf], own_E, [np.inf]]))
     occupied = np.flatnonzero(counts_K[: len(own_E) + 1] > 0)
     if not len(occupied):

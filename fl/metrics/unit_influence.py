@@ -17,15 +17,15 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.metrics import APPROXIMATE_AUROC, combining, pooled, score_bins
+from fl.metrics import APPROXIMATE_AUROC, combining, diagnostic, pooled, score_bins
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES
 
 OF_HISTOGRAMS = ("auroc",)
-OF_CONFUSION = ("sensitivity", "specificity", "balanced_accuracy", "f1")
-OF_MATRIX = ("specificity", "f1")
+OF_CONFUSION = (*diagnostic.OF_MATRIX, "balanced_accuracy", "f1")
+OF_MATRIX = ("specificity", diagnostic.PPV, diagnostic.NPV, "f1")
 """Those of them whose influences depend on which class was predicted in place of the actual one."""
 
-PROPORTIONS = ("accuracy", "sensitivity", "specificity", "precision", "recall")
+PROPORTIONS = ("accuracy", *diagnostic.OF_MATRIX, "precision", "recall")
 UNBOUNDED = ("loss", "mae", "mse")
 
 NOT_CORRECTED = "it is not corrected for merged bins"
@@ -214,7 +214,7 @@ def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> I
     hits = pooled.by_class(totals, "hit")
     predicted = pooled.by_class(totals, "said")
     labels: Sequence[int] = sorted({*actual, *predicted})
-    if name in ("sensitivity", "specificity"):
+    if name in diagnostic.OF_MATRIX:
         labels = pooled.classes_with_curves(min(pooled.num_classes(totals), MAX_CLASSES))
     ratios = []
     for label in labels:
@@ -223,17 +223,16 @@ def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> I
         num_actual = actual.get(label, 0.0)
         num_hits = hits.get(label, 0.0)
         num_predicted = predicted.get(label, 0.0)
+        is_hit_N = is_actual_N * is_predicted_N
         if name == "f1":
-            size = num_actual + num_predicted
-            ratio = 2 * is_actual_N * is_predicted_N, is_actual_N + is_predicted_N, 2 * num_hits, size
-        elif name == "specificity":
-            size = sum(actual.values()) - num_actual
-            ratio = (1 - is_actual_N) * (1 - is_predicted_N), 1 - is_actual_N, size - num_predicted + num_hits, size
+            above_N, below_N = 2 * is_hit_N, is_actual_N + is_predicted_N
+            above, below = 2 * num_hits, num_actual + num_predicted
         else:
-            size = num_actual
-            ratio = is_actual_N * is_predicted_N, is_actual_N, num_hits, size
-        if size:
-            ratios.append(ratio)
+            kind = "sensitivity" if name == "balanced_accuracy" else name
+            above_N, below_N = diagnostic.ratio_of(kind, is_hit_N, is_actual_N, is_predicted_N, np.ones(len(is_hit_N)))
+            above, below = diagnostic.ratio_of(kind, num_hits, num_actual, num_predicted, sum(actual.values()))
+        if below:
+            ratios.append((above_N, below_N, above, below))
     for ratio in ratios:
         yield _ratio(*ratio, factor=1 / len(ratios))._replace(is_proportion=name != "f1")
 

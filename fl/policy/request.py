@@ -73,7 +73,9 @@ class DecodedRequest:
     policy: OwnerPolicy
 
     def __post_init__(self) -> None:
-        """Apply the row rule of a fitted model, so that every check counts the rows that the result will use."""
+        """Apply a final test, and a fitted model's row rule, so that every check counts the rows of the result."""
+        if self.operation.is_final_test:
+            self.site = self.site._for_final_test()
         is_sum = isinstance(self.operation, RunQuery) and self.operation.query.get(KIND) == ANALYSIS
         if isinstance(self.task, Analysis) and self.arrays and not is_sum:
             self.site = self.task._with_row_rule(self.site, self.arrays)
@@ -91,7 +93,8 @@ class DecodedRequest:
             return self.private.query(self.operation)
         query = query_of(self.operation.query)
         if type(query) is Vote:
-            return Vote(model=query.model, bounds=self.policy.vote)  # never the thresholds that the server sent
+            # Never the bounds that the server sent.
+            return Vote(model=query.model, threshold=query.threshold, is_test=query.is_test, bounds=self.policy.vote)
         return query
 
     @functools.cached_property

@@ -37,7 +37,15 @@ _PART_OF = {
 
 FAILED, IDLE = "evaluation failed", "idle"
 _OF_SITES = re.compile(r".*/(sites|not_finite|site_mean|of_batches)", re.DOTALL)
-_UNCOUNTED = {pooled.BAD, pooled.OUTPUTS, FAILED, IDLE, WITHHELD.removeprefix(COUNT), *pooled.SUPPRESSION_SUMS}
+_UNCOUNTED = {
+    pooled.BAD,
+    pooled.OUTPUTS,
+    pooled.OWN_SCORES,
+    FAILED,
+    IDLE,
+    WITHHELD.removeprefix(COUNT),
+    *pooled.SUPPRESSION_SUMS,
+}
 """With the previous pattern, the sums that count sites or describe the model, and so belong to no part."""
 _OF_CLASS = re.compile(r"(hit|there|said|cell|of|not|model|class)(\d+)(\.\d+)?")
 

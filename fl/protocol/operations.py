@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Literal, TypeVar
 
 from fl.config import load, to_dict
-from fl.config.bounds import Positive, check_bounds
+from fl.config.bounds import Positive, PositiveInt, check_bounds
 from fl.errors import ConfigError
 from fl.protocol import contributors, requirements, trial
 from fl.protocol.port import Phase, Request
@@ -73,6 +73,11 @@ class Operation:
     @property
     def uses_split(self) -> bool:
         """Whether the result depends on the site's train/evaluation split."""
+        return False
+
+    @property
+    def is_final_test(self) -> bool:
+        """Whether the result is about the site's test set, and not the one that evaluates the rounds."""
         return False
 
     def options(self) -> dict[str, Any]:
@@ -321,6 +326,23 @@ class Personalise(Operation):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """The keys of ``[evaluation]`` by which a run has chosen its model."""
+
+    metric: str
+    direction: Literal["lower", "higher"]
+    every: PositiveInt
+    patience: PositiveInt | None = None
+
+    def __post_init__(self) -> None:
+        check_bounds(self)
+
+
+def _own_fields(operation: Personalise) -> dict[str, Any]:
+    return {key: value for key, value in to_dict(operation).items() if key != "class_weights"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TrainBaseline(Personalise):
     """Train the site's own model from the initial one, and store it. The request's seed is that of the run."""
 
@@ -333,9 +355,17 @@ class TrainBaseline(Personalise):
     schedule_rounds: int
     """The rounds that the learning rate schedule spans. A run that stops early trains fewer."""
 
+    selection: Selection | None = None
+    """How the site's validation chooses among the rounds; unset: the last model counts."""
+
+    threshold_for: Mapping[str, float] | None = None
+    """The target for which the site reads its model's threshold from its validation set."""
+
+    has_test: bool | None = None
+    """Whether the model is measured on the site's test set."""
+
     def options(self) -> dict[str, Any]:
-        fields = {"settings": self.settings, "through": self.through, "schedule_rounds": self.schedule_rounds}
-        return {TRAIN_BASELINE: fields}
+        return {TRAIN_BASELINE: _own_fields(self)}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -349,11 +379,20 @@ class CompareBaseline(Personalise):
     directions: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     is_selected: bool = False
-    """Whether the sites' evaluation sets decided when the run stopped."""
+    """Whether the data of the comparison has also chosen the model or its threshold."""
+
+    threshold: float | None = None
+    """The global model's."""
+
+    is_test: bool | None = None
+    group_name: str | None = None
+
+    @property
+    def is_final_test(self) -> bool:
+        return bool(self.is_test)
 
     def options(self) -> dict[str, Any]:
-        fields = {"main_metric": self.main_metric, "directions": self.directions, "is_selected": self.is_selected}
-        return {COMPARE_BASELINE: {"rounds": self.rounds, **fields}}
+        return {COMPARE_BASELINE: _own_fields(self)}
 
 
 BASELINE_OPERATIONS = (TrainBaseline, CompareBaseline)
@@ -424,6 +463,10 @@ class RunQuery(Operation):
     @property
     def uses_split(self) -> bool:
         return "model" in self.query or self.query.get("kind") == ANALYSIS
+
+    @property
+    def is_final_test(self) -> bool:
+        return bool(self.query.get("is_test"))
 
     def options(self) -> dict[str, Any]:
         return {QUESTION: self.query}

@@ -39,6 +39,8 @@ class Study:
     """``requested`` if the run will ask for the sums behind confidence intervals, or else ``FOR_AUROC``."""
     baseline: str = ""
     """``requested`` if the run has ``[baseline]``."""
+    only_tests: str = ""
+    """For an external site: which model it tests, in words. It is then asked for nothing else."""
 
     def to_json(self) -> str:
         """Serialise the study."""

@@ -54,7 +54,11 @@ class SiteComparison:
     cells: dict[str, Cells] = dataclasses.field(default_factory=dict)
     directions: dict[str, str] = dataclasses.field(default_factory=dict)
     is_selected: bool = False
-    """Whether the sites' evaluation sets decided when the federated training stopped."""
+    """Whether the data of the comparison has also chosen a model or a threshold."""
+    chosen_round: int | None = None
+    """The round of the local model, if the site's validation chose it."""
+    threshold: float | None = None
+    """That of the local model, if it has one."""
     failure: str = ""
     """Why there is no comparison. It quotes no record."""
 
@@ -86,6 +90,8 @@ class SiteDifferences(Query):
     metrics: tuple[str, ...] = ()
     with_values: tuple[str, ...] = ()
     """Those of ``metrics`` for which it also sends w times the federated model's value."""
+    is_test: bool | None = None
+    """Whether the comparison was made on the test set, to which the owner's minimum counts then apply."""
     version: int = 2
 
     kind: ClassVar[str] = DIFFERENCES

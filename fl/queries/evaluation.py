@@ -6,7 +6,7 @@ import abc
 import dataclasses
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
@@ -14,7 +14,7 @@ import numpy as np
 from fl.arrays import I64, Arrays, vector_of
 from fl.config import to_dict
 from fl.errors import RunError, TaskError
-from fl.metrics import combining, pooled, score_bins
+from fl.metrics import combining, decisions, example_parts, pooled, score_bins
 from fl.protocol import metric_parts
 from fl.protocol.contributors import Part
 from fl.queries import suppression
@@ -42,11 +42,50 @@ class SelfEvaluating(abc.ABC):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Evaluation(Query):
-    """The loss and metrics of one model. Its sums cover the range of float64, so they are exact in any unit."""
+class ModelQuery(Query):
+    """A query that evaluates one model."""
 
     model: str
     """SHA-256 of its parameters, so that all sites evaluate the same one."""
+    score_edges: dict[str, tuple[float, ...]] | None = None
+    """The bins of the scores, unless they are the default ones; see ``fl.metrics.score_bins``."""
+    threshold: float | None = None
+    """The model's operating point, if it has one."""
+    is_test: bool | None = None
+    """Whether the sites use their test sets. The request's ``Site`` then has that split."""
+
+    def evaluate(
+        self,
+        task: Task,
+        site: Site,
+        training: TrainingConfig,
+        model: Arrays | None,
+        asked: Sequence[str],
+        *,
+        personalised: bool = False,
+    ) -> EvaluationResult:
+        """Evaluate a model on a site's evaluation set, with the task's metrics and the ``asked`` ones.
+
+        Raises:
+            TaskError: If the model does not have the query's digest, or the site's data does not match the task.
+        """
+        from fl.tasks.personalisation.site import evaluate
+
+        if model is None or vector_digest(vector_of(model)).hex() != self.model:
+            raise TaskError("the received model does not match the digest in the query", public=True)
+        if isinstance(task, SelfEvaluating):
+            measure = functools.partial(task.evaluate_at_site, model, site, asked)
+        else:
+            training = dataclasses.replace(training, metrics=tuple(asked))
+            measure = functools.partial(evaluate, task, model, site, training, personalised=personalised)
+        with score_bins.using(self.score_edges):
+            return at_threshold(self.threshold, measure)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Evaluation(ModelQuery):
+    """The loss and metrics of one model. Its sums cover the range of float64, so they are exact in any unit."""
+
     metrics: tuple[str, ...]
     """The task's own metrics; those that a task does not have are omitted."""
     asked: tuple[str, ...] = ()
@@ -55,8 +94,8 @@ class Evaluation(Query):
     """The model's number of classes, if the ``asked`` metrics depend on it."""
     personalised: bool | None = None
     """Whether each site evaluates the personalised model that it built from this one."""
-    score_edges: dict[str, tuple[float, ...]] | None = None
-    """Finer bins for a further pass; see ``fl.metrics.score_bins``."""
+    counts_own_scores: bool | None = None
+    """Whether the answer has the sum ``OWN_SCORES``."""
     version: int = 3
 
     kind: ClassVar[str] = "evaluation"
@@ -89,14 +128,12 @@ class Evaluation(Query):
 
     @property
     def _pooled_layout(self) -> Layout:
-        return pooled.layout(self.asked, self.classes)
+        return pooled.layout(self.asked, self.classes) | ({pooled.OWN_SCORES: True} if self.counts_own_scores else {})
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with score_bins.using(self.score_edges), suppression.counting_people(task, site) as people:
-            found = evaluate_model(
-                task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
-            )
+        with suppression.counting_people(task, site) as people:
+            found = self.evaluate(task, site, training, model, self.asked, personalised=bool(self.personalised))
         if (min_cell := suppression.min_cell_of(site)) > 1:
             suppression.check_size(Survey(rows=found.num_examples), min_cell)
             found = suppression.suppress_evaluation(
@@ -105,6 +142,7 @@ class Evaluation(Query):
         number = found.num_examples
         own = combining.to_sums(self.metrics, number, found.metrics, found.sums)
         finite = {name: value for name, value in found.sums.items() if math.isfinite(value)}
+        finite[pooled.OWN_SCORES] = found.has_own_scores
         if not (found.sums.keys() - finite.keys()).isdisjoint(self._pooled_layout):
             finite[pooled.BAD] = number
         numbers = [*self.head(number, None), *_encode(self._own_layout, own), *_encode(self._pooled_layout, finite)]
@@ -173,25 +211,21 @@ def quotient(total: int, divisor: int, name: str) -> float:
         raise RunError(f"overflow: the sum of {name} over all sites is beyond the range of float64") from err
 
 
-def evaluate_model(
-    task: Task,
-    site: Site,
-    training: TrainingConfig,
-    model: Arrays | None,
-    *,
-    digest: str,
-    asked: Sequence[str],
-    personalised: bool = False,
-) -> EvaluationResult:
-    """Evaluate a model on a site's evaluation set, with the task's metrics and the ``asked`` ones.
-
-    Raises:
-        TaskError: If the model does not have this digest, or the site's data does not match the task.
-    """
-    from fl.tasks.personalisation.site import evaluate
-
-    if model is None or vector_digest(vector_of(model)).hex() != digest:
-        raise TaskError("the received model does not match the digest in the query", public=True)
-    if isinstance(task, SelfEvaluating):
-        return task.evaluate_at_site(model, site, asked)
-    return evaluate(task, model, site, dataclasses.replace(training, metrics=tuple(asked)), personalised=personalised)
+def at_threshold(threshold: float | None, evaluate: Callable[[], EvaluationResult]) -> EvaluationResult:
+    """Call an evaluation that has ``decisions.METRICS``. With a threshold, that replaces the task's accuracy too."""
+    with decisions.using(threshold):
+        result = evaluate()
+    if threshold is None:
+        return result
+    total = sum(pooled.by_class(result.sums, "there").values())
+    metrics = {name: value for name, value in result.metrics.items() if name != "accuracy"}
+    if total:
+        hits = sum(pooled.by_class(result.sums, "hit").values())
+        metrics["accuracy"] = math.nan if result.sums.get(pooled.BAD) else hits / total
+    if total and (examples := example_parts.for_values()):
+        hits_N = np.concatenate([cells["actual"] == cells["predicted"] for cells in examples.cells])
+        examples.values.pop("accuracy", None)
+        in_order_of_cells = examples.values if examples.loop_values is None else examples.loop_values
+        in_order_of_cells["accuracy"] = hits_N.astype(np.float64), np.ones(len(hits_N))
+    sums = {name: value for name, value in result.sums.items() if not name.startswith("accuracy/")}
+    return dataclasses.replace(result, metrics=metrics, sums=sums)

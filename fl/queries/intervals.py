@@ -12,12 +12,12 @@ import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
-from fl.metrics import pooled, score_bins, unit_influence
+from fl.metrics import pooled, unit_influence
 from fl.metrics.unit_influence import Influence
 from fl.protocol.operations import INTERVALS
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
-from fl.queries.evaluation import evaluate_model, quotient
+from fl.queries.evaluation import ModelQuery, quotient
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digit_array, digits_of, fixed_point, number_of
 from fl.queries.observation import OTHER_EXAMPLES, Observation, StoredInfluences, observe
 from fl.tasks.base import Site, Task
@@ -69,18 +69,14 @@ def check_totals(totals: Mapping[str, float]) -> None:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class SquaredInfluences(Query):
+class SquaredInfluences(ModelQuery):
     """For each metric of one model, and for its difference from another model's."""
 
-    model: str
-    """SHA-256 of its parameters."""
     metrics: tuple[str, ...]
     asked: tuple[str, ...] = ()
     """The pooled metrics of the first pass."""
     totals: dict[str, float]
     """The pooled sums of the first pass, from which each site derives placements and influences."""
-    score_edges: dict[str, tuple[float, ...]] | None = None
-    """The bins of their histograms, unless they are the default ones."""
     is_kept: bool = False
     """Whether the site stores the influences for the next query. The name is sent to the sites."""
     other: str | None = None
@@ -105,9 +101,8 @@ class SquaredInfluences(Query):
         return tuple(f"model {digest[:16]}" for digest in (self.model, self.other) if digest)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        evaluate = functools.partial(evaluate_model, task, site, training, model, digest=self.model, asked=self.asked)
-        with score_bins.using(self.score_edges):
-            observation = observe(task, site, self.asked, evaluate)
+        evaluate = functools.partial(self.evaluate, task, site, training, model, self.asked)
+        observation = observe(task, site, self.asked, evaluate)
         num_units = observation.rows.num_units
         min_cell = suppression.min_cell_of(site)
         suppression.check_size(Survey(rows=num_units), min_cell)

@@ -10,12 +10,12 @@ import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import TaskError
-from fl.metrics import example_parts, pooled, score_bins, unit_influence
+from fl.metrics import example_parts, pooled, unit_influence
 from fl.protocol.contributors import Part
 from fl.protocol.operations import PLACEMENTS
 from fl.queries import suppression
-from fl.queries.base import HEAD, Query
-from fl.queries.evaluation import evaluate_model
+from fl.queries.base import HEAD
+from fl.queries.evaluation import ModelQuery
 from fl.queries.intervals import Reader, Writer, check_totals
 from fl.queries.limbs import FLOAT_SUM
 from fl.tasks.base import Site, Task
@@ -26,15 +26,11 @@ ASKED = ("auroc",)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class MeanPlacements(Query):
+class MeanPlacements(ModelQuery):
     """The ranks of a site's unmerged scores in the pooled histograms. A site that withholds its histograms adds 0."""
 
-    model: str
-    """SHA-256 of its parameters."""
     totals: dict[str, float]
     """The pooled histograms of the model's evaluation."""
-    score_edges: dict[str, tuple[float, ...]] | None = None
-    """Their bins, unless they are the default ones."""
 
     kind: ClassVar[str] = PLACEMENTS
 
@@ -60,11 +56,10 @@ class MeanPlacements(Query):
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
         with (
-            score_bins.using(self.score_edges),
             example_parts.collecting(wants_values=False) as examples,
             suppression.counting_people(task, site) as people,
         ):
-            result = evaluate_model(task, site, training, model, digest=self.model, asked=ASKED)
+            result = self.evaluate(task, site, training, model, ASKED)
         min_cell = suppression.min_cell_of(site)
         suppression.check_size(Survey(rows=result.num_examples), min_cell)
         sent = suppression.suppress_sums(result.sums, min_cell, is_masked=site.access.is_masked, people=people)

@@ -12,11 +12,11 @@ import numpy as np
 from fl.arrays import I64, Arrays
 from fl.config.task_specs import TASKS
 from fl.errors import TaskError
-from fl.metrics import pooled
+from fl.metrics import decisions, pooled
 from fl.metrics.diagnostic import TABLE_OF
 from fl.metrics.thresholds import bounds_of, loss_correction
-from fl.queries.base import HEAD, Query
-from fl.queries.evaluation import evaluate_model
+from fl.queries.base import HEAD
+from fl.queries.evaluation import ModelQuery
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
 
@@ -27,11 +27,9 @@ _MAX_STD_RATIO = 2.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Vote(Query):
+class Vote(ModelQuery):
     """One vote per site. The thresholds, the metrics and the number of rows do not leave the site."""
 
-    model: str
-    """SHA-256 of its parameters."""
     bounds: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """At a site, ``fl.policy`` replaces these with its ``[vote]`` table. A site without one accepts every model."""
 
@@ -62,7 +60,8 @@ class Vote(Query):
         has_builtin_loss = type(task).loss.__module__ in modules
         checks_unit = "loss" in bounds and not known and has_builtin_loss and getattr(task, "target_std", 1) != 1
         asked += ["r2"] * checks_unit
-        found = evaluate_model(task, site, training, model, digest=self.model, asked=list(dict.fromkeys(asked)))
+        names = list(dict.fromkeys(asked)) if self.threshold is None else decisions.with_metrics(asked)
+        found = self.evaluate(task, site, training, model, names)
         if not found.num_examples:
             raise TaskError(f"site {site.id} has no examples for evaluation", public=True)
         metrics = dict(found.metrics)

@@ -232,7 +232,9 @@ def _evidence_files(summary: RunSummary) -> _Files:
 
 def _evidence_makers(evidence: Evidence, methods: str) -> Iterator[tuple[Format, str, Callable[[], str | bytes]]]:
     """Yield each file's format, its name without a prefix, and the function that returns its content."""
-    if evidence.intervals.units:
+    if evidence.external:
+        yield "csv", "external", functools.partial(tables.external_csv, evidence)
+    if evidence.intervals.models:
         yield "csv", "intervals", functools.partial(tables.intervals_csv, evidence)
     if evidence.baseline and evidence.baseline.units:
         yield "csv", "baseline", functools.partial(tables.baseline_csv, evidence.baseline)

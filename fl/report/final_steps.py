@@ -6,6 +6,8 @@ import dataclasses
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
+from fl.config.run_kinds import external_sites
+
 if TYPE_CHECKING:
     from fl.journal.state import RunState
 
@@ -34,5 +36,7 @@ def final_steps(state: RunState, config: Mapping[str, Any]) -> FinalSteps | None
     is_binding = bool(has_further_steps or not is_sampled)
     closed = state.rounds[state.committed_rounds].closed
     sites: Collection[str] = state.trained if is_binding or closed is None else closed.survivors
+    if state.evidence:
+        sites = set(external_sites(config)).difference(state.external) or sites
     awaited = sorted(set(sites) - state.continued_without)
     return FinalSteps(sites=tuple(awaited), is_binding=is_binding) if awaited else None

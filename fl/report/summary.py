@@ -297,16 +297,19 @@ def _about_evidence(state: RunState, config: Mapping[str, Any]) -> dict[str, Any
     """Return the fields for early stopping, intervals and the baseline."""
     if not (state.stopped or state.evidence or state.baseline_rounds):
         return {}
+    from fl.journal.best_round import chosen_round
     from fl.report.evidence import methods
 
-    fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": methods.selection_note(state)}
+    fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": methods.selection_note(state, config)}
     if state.evidence:
         others = state.trained.difference(state.evidence.sites) if state.evidence.sites else ()
         without = {site: state.evidence.without.get(site, "is not in the last evaluation") for site in sorted(others)}
-        fields["evidence"] = dataclasses.replace(state.evidence, without=without)
+        fields["evidence"] = dataclasses.replace(state.evidence, without=without, external=state.external or None)
         fields["methods"] = methods.paragraph(state, config)
     elif state.baseline_rounds:
-        total = config["baseline"].get("rounds") or state.committed_rounds
+        total = config["baseline"].get("rounds") or (
+            state.planned_rounds if chosen_round(state, config) else state.committed_rounds
+        )
         fields["baseline_progress"] = f"local baselines: round {state.baseline_rounds:,} of {total:,}"
     if stopped := state.stopped:
         evaluations = formatting.plural(stopped.patience, "evaluation")

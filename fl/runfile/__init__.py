@@ -91,7 +91,7 @@ class RunConfig(written.RemembersKeys):
     """Where and how often the model is evaluated."""
 
     baseline: BaselineSection | None = None
-    """Compares the last model with each site's own, which it trains alone and keeps. Without the table it is off."""
+    """Compares the chosen model with each site's own, which it trains alone and keeps. Without the table it is off."""
 
     holdout: Holdout | None = None
     """Each site's test set, and cross-validation folds. Without the table: that of ``run.initial_model`` if there is
@@ -172,6 +172,10 @@ class RunConfig(written.RemembersKeys):
             )
         if self.evaluation.metrics is None and not self.privacy and (metrics := pooled.defaults(self.task)):
             object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=metrics))
+        evaluation = evidence_rules.evaluation_for(field_values(self))
+        if evaluation.metrics != self.evaluation.metrics and self.training.metrics == self.evaluation.metrics:
+            object.__setattr__(self, "training", dataclasses.replace(self.training, metrics=None))
+        object.__setattr__(self, "evaluation", evaluation)
         asked, training = self.evaluation.metrics, self.training
         if asked is not None:
             pooled.check(asked, self.task)

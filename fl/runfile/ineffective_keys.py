@@ -19,7 +19,7 @@ from fl.metrics import CLIPPED_LOSS, direction_hint, direction_of, pooled
 from fl.privacy.overlap import epsilon_if_shared
 from fl.runfile import RunConfig, defaults
 from fl.tasks.interface import opt_in
-from fl.tasks.user_code.outline import Outline
+from fl.tasks.user_code.outline import FINAL_TEST, Outline
 
 NO_EFFECT = " has no effect: "
 """Separates a warning's key from its cause."""
@@ -475,6 +475,32 @@ def with_resolved_overlap(config: RunConfig, task: Outline) -> RunConfig:
     is_needed = task.sets_may_overlap and config.privacy.protects == "record" and not config.analysis
     privacy = dataclasses.replace(config.privacy, sets_may_overlap=is_needed or None)
     return dataclasses.replace(config, privacy=privacy)
+
+
+def with_task_study(config: RunConfig, task: Outline) -> RunConfig:
+    """Add what the task's code shows: that it has a final test, and that its groups need not be patients.
+
+    Raises:
+        ConfigError: If the run file asks for a final test, but a task has no test set of its own.
+    """
+    evaluation = config.evaluation
+    if not config.kind.has_rounds:
+        return config
+    has_test = FINAL_TEST in task.attributes
+    is_divided = config.holdout and config.holdout.validation
+    if evaluation.final_test and not (has_test or is_divided or task.script_settings is not None):
+        raise ConfigError(
+            "evaluation.final_test is set, but the task has no test set apart from its evaluation set",
+            hint="set holdout.validation = 0.2, or let evaluation_data read site.is_final_test",
+            code="conflict",
+            key="evaluation.final_test",
+        )
+    if evaluation.final_test is None and has_test:
+        evaluation = dataclasses.replace(evaluation, final_test=True)
+    has_table = evaluation.final_test or config._asks_for_intervals or config.baseline
+    if has_table and evaluation.group_name is None and "groups" in task.metric_names:
+        evaluation = dataclasses.replace(evaluation, group_name="group")
+    return config if evaluation is config.evaluation else dataclasses.replace(config, evaluation=evaluation)
 
 
 def _about_overlap(config: RunConfig) -> list[str]:

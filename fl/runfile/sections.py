@@ -213,15 +213,42 @@ class EvaluationConfig:
     data, so that the split is by hash. Unset: true. With false, such a file selects ``position``."""
 
     intervals: bool | None = None
-    """Whether the last model's metrics at the sites get 95 % confidence intervals that count patients. The sites send
-    further sums for them, which an owner with limits must allow. ``[baseline]`` implies this."""
+    """Whether the chosen model's metrics at the sites get 95 % confidence intervals that count patients. The sites send
+    further sums for them, which an owner with limits must allow. ``[baseline]``, a final test, ``threshold_for`` and
+    ``external_sites`` imply this."""
 
     patience: PositiveInt | None = None
     """Stop early after this many evaluations in which ``best_by`` has not improved, and keep the best model. With
     ``[privacy]`` an evaluation arrives a round later, so the run trains one round more."""
 
+    final_test: bool | None = None
+    """Whether the best round's model is tested once on the sites' test sets, which then give the run's table. Unset:
+    if the run has ``holdout.validation``, a script passes ``test=``, or a task reads ``site.is_final_test``."""
+
+    threshold_for: dict[str, float] | None = None
+    """For two classes: the ``sensitivity`` or ``specificity`` for which the threshold is read from the evaluation of
+    the chosen model, such as ``{ sensitivity = 0.85 }``. It is stored with that model. Unset: a probability of 0.5."""
+
+    external_sites: tuple[str, ...] | None = None
+    """Ids of the sites that do not train, and only test the chosen model on all their examples, without masks."""
+
+    group_name: str | None = None
+    """The word for one group of rows in the tables, such as ``"machine"``. Unset: ``group`` for code that returns
+    ``"groups"``, and otherwise ``patient``."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "evaluation.")
+        if self.threshold_for is not None:
+            if list(self.threshold_for) not in (["sensitivity"], ["specificity"]):
+                problem = "evaluation.threshold_for must have either sensitivity or specificity"
+                raise ConfigError(problem, hint="threshold_for = { sensitivity = 0.85 }")
+            for name, target in self.threshold_for.items():
+                check_range(f"evaluation.threshold_for.{name}", target, above=0, below=1)
+        object.__setattr__(self, "external_sites", tuple(dict.fromkeys(self.external_sites or ())) or None)
+        for site in self.external_sites or ():
+            check_site_name(site)
+        if self.group_name is not None and not (0 < len(self.group_name) <= 40 and self.group_name.isprintable()):
+            raise ConfigError("evaluation.group_name must be 1 to 40 printable characters", hint='"machine"')
         for name, direction in (self.directions or {}).items():
             if direction not in ("lower", "higher"):
                 raise ConfigError(f'evaluation.directions.{name} is {direction!r}, must be "lower" or "higher"')
@@ -393,6 +420,10 @@ class MeasureSection:
     """With ``counts = "rounded"``: count only at these sites if all of them are ready, so that a masked sum can be
     compared with an earlier one."""
 
+    on: Literal["test", "external"] | None = None
+    """What an evaluation uses instead of the evaluation sets: the ``test`` sets of a run with a final test, or all
+    examples of the ``external`` sites in ``round.sites``, which have not trained the model."""
+
     selected_sites: tuple[str, ...] | None = None
     """The enrolled sites that an evaluation or vote is meant for, online or not. The centre sets it at submission."""
 
@@ -409,6 +440,8 @@ class MeasureSection:
             )
         if self.model_options is not None and len(self.model_options) != len(self.models):
             raise ConfigError("measure.model_options must have one table for each of measure.models")
+        if self.on and (self.question != "evaluation" or (self.on == "external" and len(self.models) > 1)):
+            raise ConfigError("measure.on applies to an evaluation, and at external sites to that of one model")
         if self.counts and self.question != "readiness":
             raise ConfigError("measure.counts applies only to the query readiness", hint="leave it out")
         if self.count_sites is not None and self.counts != "rounded":

@@ -147,7 +147,9 @@ def select(
         hashes_N = identities.keyed(found.hashes_N, site.secret) if site.secret else found.hashes_N
         is_held_out = hashes_N < np.uint64((fraction or 0) * 2**64) if fraction != 1 else ~is_unused
         # The fold is independent of the test set, so that an example keeps its fold whatever the test set is.
-        fold_N = identities.combine(hashes_N, np.ones(1, np.uint64)) if holdout.folds else hashes_N
+        fold_N = (
+            identities.combine(hashes_N, np.ones(1, np.uint64)) if holdout.folds or holdout.validation else hashes_N
+        )
     if fraction is None:
         if is_test is None or is_test.shape != (num_examples,):
             raise TaskError("[holdout] needs one column value or path for each example", public=True)
@@ -159,11 +161,22 @@ def select(
     if holdout.folds:
         is_unused |= is_held_out
         is_held_out = (fold_N % np.uint64(holdout.folds) == holdout.fold) & ~is_unused
+    elif holdout.validation:
+        is_unused |= is_held_out
+        is_held_out = _validation_rows(fold_N, is_unused, holdout.validation, are_ranks=found is None)
     training = np.flatnonzero(~(is_held_out | is_unused)).astype(np.int64)
     if needed == "training" and not len(training):
         problem = f"site {site.id} has no examples for training: all of its examples are in the evaluation set"
         raise TaskError(problem, hint="add examples, or leave the site out", public=problem)
     return {"training": training, "evaluation": np.flatnonzero(is_held_out).astype(np.int64)}
+
+
+def _validation_rows(fold_N: U64, is_unused: Mask, fraction: float, *, are_ranks: bool) -> Mask:
+    """Choose a fraction of the examples that are in use, by their hashes or by their ranks in a permutation."""
+    if not are_ranks:
+        return (fold_N < np.uint64(fraction * 2**64)) & ~is_unused
+    ranks = np.unique(fold_N[~is_unused])
+    return np.isin(fold_N, ranks[: min(max(1, round(fraction * len(ranks))), len(ranks) - 1)]) & ~is_unused
 
 
 def _identities(groups: npt.NDArray[Any] | None, keys: Any) -> Identities | None:

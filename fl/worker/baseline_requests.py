@@ -11,19 +11,23 @@ import functools
 import hashlib
 import json
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+import numpy as np
 
 from fl import disclosure
 from fl.arrays import Arrays, vector_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
-from fl.metrics import estimates, pooled, score_bins, unit_influence
+from fl.metrics import decisions, estimates, example_parts, pooled, reported_name, score_bins, selection, unit_influence
 from fl.metrics.estimates import LocalComparison, MetricEstimate, Units, Variance, finite
 from fl.metrics.unit_influence import Influence
-from fl.protocol.operations import CompareBaseline, TrainBaseline
+from fl.protocol.operations import CompareBaseline, Selection, TrainBaseline
 from fl.queries import suppression
 from fl.queries.baseline_comparison import Cells, SiteComparison
+from fl.queries.evaluation import at_threshold
 from fl.queries.observation import OTHER_EXAMPLES, Observation, StoredInfluences, observe, read_json, save_json
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site
@@ -52,7 +56,7 @@ _LOCAL = "local"
 
 
 def train(job: WorkerJob, operation: TrainBaseline) -> Result:
-    """Train the local model up to a round. After the last one, store and evaluate it."""
+    """Train the local model up to a round. After the last one, store and evaluate the chosen one."""
     section = load(BaselineSection, operation.settings, table="baseline")
     if section.rounds is None or not 1 <= operation.through <= section.rounds <= operation.schedule_rounds:
         raise ConfigError("the request for the baseline has invalid rounds", public=True)
@@ -102,28 +106,84 @@ def _train(job: WorkerJob, operation: TrainBaseline, section: BaselineSection) -
     site = _site(job)
     training = section.apply(job.training)
     initial_model = _digest(job.model)
-    key = hashlib.sha256(json.dumps([initial_model, to_dict(training), job.request.seed]).encode()).digest()
+    rule = operation.selection
+    inputs = [initial_model, to_dict(training), job.request.seed, *([to_dict(rule)] if rule else ())]
+    key = hashlib.sha256(json.dumps(inputs).encode()).digest()
     progress = local_baseline.Progress.read(site.state, key)
     if progress is None or progress.round > (section.rounds or 0):
         progress = local_baseline.Progress(round=0, arrays=job.model, values={})
         _start_afresh(job)
     num_rounds = operation.schedule_rounds
-    while progress.round < operation.through:
+    stored_round = progress.round
+    while progress.round < operation.through and not _has_stopped(rule, progress):
         progress = local_baseline.train_round(
             job.task, site, training, progress, num_rounds=num_rounds, seed=job.request.seed
         )
-    progress.save(site.state, key)
-    if progress.round == section.rounds:
-        site.state.save_result(RESULT, progress.arrays)
+        if rule and (progress.round % rule.every == 0 or progress.round == section.rounds):
+            alone = local_baseline.alone(site, training, num_rounds, progress)
+            progress = progress.with_value(_validate(job, progress.arrays, alone, training, rule))
+    if progress.round != stored_round:
+        progress.save(site.state, key)
+    if section.rounds in (operation.through, progress.round):
+        arrays = progress.best_arrays or progress.arrays
+        site.state.save_result(RESULT, arrays)
         save_description(job.task, site, training, is_baseline=True)
-        observation = _observe(
-            job, progress.arrays, local_baseline.alone(site, training, num_rounds, progress), training
-        )
-        facts = {"initial_model": initial_model, "rounds": progress.round, **_facts(observation)}
-        influences = _own_influences(observation, training.metrics or ())
-        stored = StoredInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
-        stored.save(site.state)
+        facts = {"initial_model": initial_model, "rounds": section.rounds, "chosen_round": progress.best_round or None}
+        alone = local_baseline.alone(site, training, num_rounds, progress)
+        _measure(job, operation, arrays, alone, training, facts).save(site.state)
     return progress.num_examples
+
+
+def _has_stopped(rule: Selection | None, progress: local_baseline.Progress) -> bool:
+    return bool(rule and rule.patience and selection.without_improvement(progress.history) >= rule.patience)
+
+
+def _validate(job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig, rule: Selection) -> float:
+    """Return the value by which a local model is chosen, with the sign that makes higher better."""
+    with use_site(site):
+        metrics = evaluate(job.task, arrays, site, training).metrics
+    value = metrics.get(reported_name(rule.metric, metrics), math.nan)
+    return value if rule.direction == "higher" else -value
+
+
+def _own_threshold(
+    job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig, threshold_for: Mapping[str, float]
+) -> float | None:
+    """Read a local model's threshold from the site's validation scores; ``None`` if they lack the class."""
+    ((metric, target),) = threshold_for.items()
+    with use_site(site), example_parts.collecting(wants_values=False) as examples:
+        examples.wants_scores = True
+        evaluate(job.task, arrays, site, dataclasses.replace(training, metrics=("auroc",)))
+    label = decisions.class_of(metric)
+    scores = [decisions.binary_scores(scores_NC)[labels_N == label] for scores_NC, labels_N in examples.scores]
+    return decisions.from_scores(metric, target, np.concatenate([np.empty(0), *scores]))
+
+
+def _measure(
+    job: WorkerJob,
+    operation: TrainBaseline,
+    arrays: Arrays,
+    site: Site,
+    training: TrainingConfig,
+    facts: Mapping[str, Any],
+) -> StoredInfluences:
+    """Evaluate the chosen local model as the federated one will be, but at its own threshold."""
+    threshold = None
+    if operation.threshold_for:
+        threshold = _own_threshold(job, arrays, site, training, operation.threshold_for)
+    training = _for_threshold(training, threshold)
+    observation = _observe(job, arrays, site._for_final_test() if operation.has_test else site, training, threshold)
+    facts = {**facts, **_facts(observation), "threshold": threshold}
+    if operation.threshold_for and threshold is None:
+        facts["metrics"] |= dict.fromkeys(("accuracy", *pooled.NEED_COUNTS))
+    influences = _own_influences(observation, training.metrics or ())
+    return StoredInfluences(model=_LOCAL, alignment=observation.alignment(), influences=influences, facts=facts)
+
+
+def _for_threshold(training: TrainingConfig, threshold: float | None) -> TrainingConfig:
+    if threshold is None:
+        return training
+    return dataclasses.replace(training, metrics=decisions.with_metrics(training.metrics or ()))
 
 
 def _start_afresh(job: WorkerJob) -> None:
@@ -133,9 +193,13 @@ def _start_afresh(job: WorkerJob) -> None:
         run.forget_data()
 
 
-def _observe(job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig) -> Observation:
+def _observe(
+    job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig, threshold: float | None
+) -> Observation:
     with use_site(site):
-        evaluation = functools.partial(evaluate, job.task, arrays, site, training)
+        evaluation = functools.partial(
+            at_threshold, threshold, functools.partial(evaluate, job.task, arrays, site, training)
+        )
         observation = observe(job.task, site, training.metrics or (), evaluation)
         if not pooled.has_coarse_bins(observation.result.sums):
             return observation
@@ -177,10 +241,15 @@ def _facts(observation: Observation) -> dict[str, Any]:
 def _compare(job: WorkerJob, operation: CompareBaseline, stored: SiteComparison) -> int:
     site = _site(job)
     _start_afresh(job)
-    observation = _observe(job, job.model, site, job.training)
+    training = _for_threshold(job.training, operation.threshold)
+    observation = _observe(job, job.model, site, training, operation.threshold)
     num_rows = observation.result.num_examples
     units = Units(
-        count=observation.rows.num_units, rows=num_rows, sites=1, sites_with_patients=int(observation.has_patients)
+        count=observation.rows.num_units,
+        rows=num_rows,
+        sites=1,
+        sites_with_patients=int(observation.has_patients),
+        group_name=operation.group_name,
     )
     stored = dataclasses.replace(stored, units=units)
     local = StoredInfluences.read(site.state, _LOCAL)
@@ -192,7 +261,7 @@ def _compare(job: WorkerJob, operation: CompareBaseline, stored: SiteComparison)
     elif local.alignment != observation.alignment():
         raise TaskError(OTHER_EXAMPLES, hint="the data may have changed during the baseline's training", public=True)
     else:
-        stored = _with_metrics(stored, observation, local, job.training.metrics or (), operation.main_metric)
+        stored = _with_metrics(stored, observation, local, training.metrics or (), operation.main_metric)
     stored.save(site.state)
     return num_rows
 
@@ -228,7 +297,13 @@ def _with_metrics(
             cells[name] = _cells(name, pooled.of_classes(asked, totals), num_units, (facts, local.facts))
         metrics[name] = LocalComparison(federated=federated, local=own, difference=difference, num_sites=1)
     return dataclasses.replace(
-        stored, initial_model=local.facts["initial_model"], rounds=local.facts["rounds"], metrics=metrics, cells=cells
+        stored,
+        initial_model=local.facts["initial_model"],
+        rounds=local.facts["rounds"],
+        chosen_round=local.facts.get("chosen_round"),
+        threshold=local.facts.get("threshold"),
+        metrics=metrics,
+        cells=cells,
     )
 
 

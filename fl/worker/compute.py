@@ -177,7 +177,8 @@ def _count_classes(job: WorkerJob, operation: operations.CountClasses, trainer: 
         weight = 1 if operation.only_number else rows
     else:
         rows = trainer.stated_count(job.site) or 0
-        minimums.check(job, "training", rows)
+        if not job.site._only_tests:
+            minimums.check(job, "training", rows)
         sums = {pooled.OUTPUTS: float(num_classes), pooled.KNOWS_OUTPUTS: float(num_classes > 0)}
         weight = 1
     if not job.is_masked:
@@ -188,7 +189,7 @@ def _count_classes(job: WorkerJob, operation: operations.CountClasses, trainer: 
 
 def _class_sums(job: WorkerJob, *, only_number: bool = False) -> tuple[int, dict[str, float]]:
     num_examples, sums = count_classes(job.task, job.site)
-    minimums.check(job, "training", num_examples)
+    minimums.check(job, "evaluation" if job.site._only_tests else "training", num_examples)
     if only_number:  # no count leaves, so none is suppressed
         return num_examples, {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / num_examples}
     identified = classes_and_people(job.task, job.site, "training")

@@ -342,6 +342,8 @@ class Worker:
 
     def _with_fingerprint(self, job: WorkerJob, reply: Reply, recording: fingerprints.Recording | None) -> Reply:
         """Add the fingerprint of the data. Under differential privacy it has no digest, which depends on records."""
+        if job.site.is_final_test:  # another set than that of the rounds
+            return reply
         if not recording or reply.failure or not (computes(job.request) and job.operation.uses_split):
             return reply
         fingerprint = recording.fingerprint

@@ -5,7 +5,7 @@ Such a step waits as a round does (``retry``), but for every *awaited* site inst
 ====================== =========================== ====================================
 run                    awaited sites               after the limit, or the last attempt
 ====================== =========================== ====================================
-a training             those that have trained     it fails, and can be resumed
+a training             trained and external ones       it fails, and can be resumed
 a query or an analysis those of its earlier sums   it continues without the site
 ====================== =========================== ====================================
 
@@ -106,7 +106,7 @@ class AllSites:
         exchange = self._exchange
         sites = self._pending - exchange.not_awaited
         if self._config.kind.has_rounds:
-            sites.intersection_update(awaited_sites(exchange, self._config))
+            sites.intersection_update(exchange.external.union(awaited_sites(exchange, self._config)))
         return sites.difference(exchange.revoked()) if sites else sites
 
     @property

@@ -32,7 +32,7 @@ from fl.config.task_specs import spec_of
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
-from fl.metrics import pooled, risk_scores
+from fl.metrics import decisions, operating_point, pooled, risk_scores
 from fl.metrics.estimates import Intervals
 from fl.projects.script import is_script
 from fl.protocol.operations import CheckData, Ping
@@ -166,6 +166,8 @@ def _answer(
         result = analytics.vote(Path(section.models[0]), answers)
     else:
         result = analytics.describe(answers)
+    if section.on:
+        result["on"] = section.on
     if section.selected_sites:
         result["selected"] = list(section.selected_sites)
     return analytics.write(section.question, result, answers)
@@ -208,13 +210,19 @@ def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, a
 def _is_hashed(split: str) -> bool:
     """Whether a row's identity decides whether it is evaluated on."""
     holdout = holdout_of(split)
-    return split != data_checks.POSITION and bool(holdout.folds or holdout.hashed_fraction not in (None, 1))
+    return split != data_checks.POSITION and bool(
+        holdout.folds or holdout.validation or holdout.hashed_fraction not in (None, 1)
+    )
 
 
 class Analytics:
     """Finds the sites that are ready, and runs the built-in workflows on them.
 
     The arguments are ``Aggregator``'s. With ``personalised``, evaluations are of the sites' personalised models.
+
+    Attributes:
+        is_test: Whether evaluations use the sites' test sets.
+        threshold: That of a model whose file does not have it yet.
     """
 
     def __init__(
@@ -229,6 +237,8 @@ class Analytics:
         self._exchange, self._config, self._journal = exchange, config, exchange.journal
         self.aggregator = Aggregator(exchange, config, credentials, linger_s)
         self._personalised = personalised
+        self.is_test = bool(config.measure and config.measure.on)
+        self.threshold: float | None = None
         self._common_rows: dict[Path, dict[str, Any]] = {}
         """For each compared model, the override that restricts it to the rows that the other model also held out."""
         self.evaluated: list[interval_step.Evaluated] = []
@@ -288,7 +298,7 @@ class Analytics:
         asked = sorted(online) if asked is None else asked
         answers.without |= {site: "is not online" for site in self._config.round.sites if site not in online}
         section = self._config.measure
-        with_counts = bool(section and section.counts in (None, "exact") and not self._config.secagg)
+        with_counts = bool(section and section.counts in (None, "exact") and not (self._config.secagg or section.on))
         operation = CheckData(with_counts=with_counts) if needs else Ping()
         for reply in self.aggregator.ask(operation, asked, answers.without):
             if needs and reply.report.get(needs):
@@ -411,7 +421,10 @@ class Analytics:
         models = list(found["models"])
         self.evaluated = _first_passes(files, found)
         for model, file, task in zip(models, files, tasks, strict=True):
-            if self._config.privacy and private.lacks_accuracy(self._journal.state):
+            if (threshold := self._threshold_of(file)) is not None:
+                model["threshold"] = threshold
+            # A private accuracy knows no threshold.
+            if self._config.privacy and (threshold is not None or private.lacks_accuracy(self._journal.state)):
                 model["metrics"].pop("accuracy", None)
                 model["noise"].pop("accuracy", None)
             if directions := self._config.evaluation.directions:
@@ -505,6 +518,8 @@ class Analytics:
             return NoisedEvaluation(model=digest, metrics=tuple(limits), limits=tuple(limits.values()), score_bins=bins)
         classes = classes or pooled.class_count({**self._config.task, **self._exchange.agreed})
         requested = self._config.evaluation.metrics or ()
+        if (threshold := self._threshold_of(file)) is not None:
+            classes, requested = 2, decisions.with_metrics(requested)
         pooled_metrics = [name for name in requested if classes or name not in pooled.of_classes(requested)]
         return Evaluation(
             model=digest,
@@ -512,11 +527,18 @@ class Analytics:
             asked=tuple(pooled_metrics),
             classes=classes,
             personalised=self._personalised or None,
+            threshold=threshold,
+            is_test=self.is_test or None,
         )
+
+    def _threshold_of(self, file: Path) -> float | None:
+        with ArrayFile(file) as model:
+            point = operating_point.of_header(model.metadata)
+        return point.threshold if point else self.threshold
 
     def vote(self, file: Path, answers: Participation) -> dict[str, Any]:
         """Count the sites that accept a model. The receipt of a masked vote is stored in the journal."""
-        query = Vote(model=self.prepare_model(file))
+        query = Vote(model=self.prepare_model(file), threshold=self._threshold_of(file))
         result = self.run(SingleQuery(Step(query, file)), answers)
         votes = {site: bool(query.read(vote_P)["yes"]) for site, vote_P in result.basis.per_site.items()}
         found = {"model": query.model, **result.value, "votes": votes}
@@ -536,7 +558,8 @@ class Analytics:
                 adapters.check_table(self._task_of(file), model)
                 trained = data_checks.method_of(model)
                 method = self._split_for(trained)
-                if data_checks.may_overlap(trained, method):
+                is_external = self._config.measure.on == "external"
+                if data_checks.may_overlap(trained, method) and not is_external:
                     self._exchange.warn(data_checks.mismatch(trained, method))
                 is_by_content = content_split.applies(self._config.task, file)
                 self._exchange.use_split(method, data_checks.Lineage.of(file), is_by_content=is_by_content)
@@ -577,6 +600,8 @@ def _class_problem(tasks: Sequence[Mapping[str, Any]]) -> str:
 def _query_split(config: RunConfig, trained: str) -> str:
     """Return the split of a query: that of its ``[holdout]``, or else the one that the model was trained with."""
     wanted = config.holdout.as_split() if config.holdout else trained
+    if config.measure and config.measure.on == "external":
+        return holdout_of(wanted).all_examples().as_split()
     return data_checks.effective(wanted, is_private=bool(config.privacy))
 
 

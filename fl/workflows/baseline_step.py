@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +19,11 @@ from fl.arrays import ArrayFile, vector_of
 from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import checkpoint, events
+from fl.journal.best_round import chosen_round, described_round
 from fl.journal.state import RunState
-from fl.metrics import APPROXIMATE_AUROC, estimates, pooled, unit_influence
+from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, direction_of, estimates, pooled, unit_influence
 from fl.metrics.estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
-from fl.protocol.operations import CompareBaseline, Operation, TrainBaseline
+from fl.protocol.operations import CompareBaseline, Operation, Selection, TrainBaseline
 from fl.protocol.port import Reply
 from fl.queries.baseline_comparison import SiteDifferences
 from fl.runfile import RunConfig
@@ -46,21 +47,49 @@ unit of its loss."""
 UNAVAILABLE = "a class, or the evaluation set, is too small at the site, or it has no values for each example"
 
 
-def num_rounds(config: RunConfig, committed_rounds: int) -> int:
-    """Return the rounds of the local training."""
+def selection_of(config: RunConfig, state: RunState) -> Selection | None:
+    """Return the rule by which the sites' evaluations have chosen the run's model, if they have."""
+    evaluation = config.evaluation
+    chosen = chosen_round(state, config.to_dict())
+    if chosen is None or chosen.at != "sites":
+        return None
+    metric = (evaluation.best_by or "loss").replace(CLIPPED_LOSS, "loss")
+    direction: Any = direction_of(metric, evaluation.directions)
+    return Selection(
+        metric=metric, direction=direction, every=evaluation.sites_every or 1, patience=evaluation.patience
+    )
+
+
+def threshold_of(state: RunState) -> float | None:
+    """Return the threshold of the run's model, if it has one."""
+    point = state.threshold and state.threshold.operating_point
+    return point.threshold if point else None
+
+
+def num_rounds(config: RunConfig, state: RunState) -> int:
+    """Return the rounds of the local training. One that stops by its own validation may use all of the run's."""
     assert config.baseline
-    return config.baseline.rounds or committed_rounds
+    if selection_of(config, state):
+        return config.baseline.rounds or config.run.rounds
+    return config.baseline.rounds or described_round(state, config.to_dict())
+
+
+def without_sums(config: RunConfig, state: RunState, cause: str) -> Baseline:
+    """Return the result of a run whose centre learns nothing of the comparisons."""
+    return Baseline(
+        rounds=num_rounds(config, state), is_selected=bool(selection_of(config, state)) or None, cause=cause
+    )
 
 
 def lacking_sites(config: RunConfig, state: RunState) -> tuple[str, ...]:
     """Return the sites that trained the federated model, but have not finished their baselines."""
-    trained = state.baseline_answers.get(_round_step(num_rounds(config, state.committed_rounds)), set())
+    trained = state.baseline_answers.get(_round_step(num_rounds(config, state)), set())
     compared = state.baseline_answers.get(_COMPARISON, set())
     return tuple(sorted(state.trained - (trained & compared)))
 
 
-def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
-    """Do what is left of the sites' own work.
+def train_and_compare(exchange: Exchange, config: RunConfig, number: int) -> None:
+    """Do what is left of the sites' own work, for a comparison with the model of this round.
 
     Raises:
         StepFailedError: If it lacks a site that the run cannot continue without.
@@ -70,13 +99,18 @@ def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
         return
     sites = state.trained.union(exchange.online())
     failures = {} if _COMPARISON in state.baseline_answers else _train(exchange, config, sites)
+    evaluation = config.evaluation
+    is_selected = selection_of(config, state) or threshold_of(state) is not None
     operation = CompareBaseline(
-        rounds=num_rounds(config, state.committed_rounds),
-        main_metric=config.evaluation.best_by or "",
-        directions=config.evaluation.directions or {},
-        is_selected=state.stopped is not None and state.stopped.at == "sites",
+        rounds=num_rounds(config, state),
+        main_metric=evaluation.best_by or "",
+        directions=evaluation.directions or {},
+        is_selected=bool(is_selected and not evaluation.final_test),
+        threshold=threshold_of(state),
+        is_test=evaluation.final_test or None,
+        group_name=evaluation.group_name,
     )
-    model = checkpoint.model_path(exchange.journal.directory, state.committed_rounds)
+    model = checkpoint.model_path(exchange.journal.directory, number)
     with complete_model.trained_file(model, exchange.journal.directory) as file:
         failures = _ask(exchange, config, _COMPARISON, operation, sites, file) | failures
     if failures:
@@ -87,7 +121,7 @@ def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, 
     """Have the sites train, and return those that the run has continued without, with the reasons."""
     assert config.baseline
     journal = exchange.journal
-    rounds = num_rounds(config, journal.state.committed_rounds)
+    rounds = num_rounds(config, journal.state)
     settings = to_dict(dataclasses.replace(config.baseline, rounds=rounds))
     schedule_rounds = config.baseline.rounds or config.run.rounds
     initial_model = checkpoint.model_path(journal.directory, 0)
@@ -97,8 +131,17 @@ def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, 
         exchange.amend(standardisation.with_own_values(not_borrowed))
     failures: dict[str, str] = {}
     # After a resume, the sites that have missed the last request get it again.
-    for number in range(min(journal.state.baseline_rounds + 1, rounds), rounds + 1):
-        operation = TrainBaseline(settings=settings, through=number, schedule_rounds=schedule_rounds)
+    selection = selection_of(config, journal.state)
+    may_stop_after = journal.state.committed_rounds if selection and selection.patience else rounds
+    for number in _requested_rounds(min(journal.state.baseline_rounds, rounds - 1), rounds, may_stop_after):
+        operation = TrainBaseline(
+            settings=settings,
+            through=number,
+            schedule_rounds=schedule_rounds,
+            selection=selection,
+            threshold_for=None if threshold_of(journal.state) is None else config.evaluation.threshold_for,
+            has_test=config.evaluation.final_test or None,
+        )
         failures |= _ask(exchange, config, _round_step(number), operation, sites - failures.keys(), initial_model)
         if failures.keys() == sites:
             break
@@ -107,6 +150,20 @@ def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, 
             log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites) - len(failures), "site"))
     exchange.amend(agreed)
     return failures
+
+
+def _requested_rounds(done: int, rounds: int, may_stop_after: int) -> Iterator[int]:
+    """Yield the round up to which each request trains.
+
+    The centre does not learn when a site has stopped early, so requests beyond the federation's rounds cover more.
+
+    Example:
+        >>> list(_requested_rounds(0, 20, 3))
+        [1, 2, 3, 4, 5, 6, 7, 9, 11, 14, 17, 20]
+    """
+    while done < rounds:
+        done = min(rounds, done + 1 + max(0, done - may_stop_after) // 4)
+        yield done
 
 
 def _round_step(number: int) -> str:
@@ -130,20 +187,25 @@ def summarise(
 ) -> Baseline:
     """Return the means of the differences at the sites of the federated model's evaluation."""
     journal = aggregator.exchange.journal
-    rounds = num_rounds(config, journal.state.committed_rounds)
     with ArrayFile(checkpoint.model_path(journal.directory, 0)) as file:
         initial_model = vector_digest(vector_of(file.arrays())).hex()
     names = tuple("auroc" if name == APPROXIMATE_AUROC else name for name in model.result["metrics"])
-    count = SiteDifferences(model=model.result["model"], initial_model=initial_model, counted=names)
+    count = SiteDifferences(
+        model=model.result["model"], initial_model=initial_model, counted=names, is_test=model.is_test
+    )
     minimum = MIN_SITES if aggregator.masking else 1
     workflow = _Differences(count, minimum, _means_among(names, model.asked))
     try:
         result = interval_step.run_at_all(aggregator, WORKFLOW, workflow, sites)
     except RunError as err:
-        return Baseline(rounds=rounds, cause=err.message)
+        return without_sums(config, journal.state, err.message)
     found = result.value
     units = Units(
-        count=found["units"], rows=found["rows"], sites=len(sites), sites_with_patients=found["sites_with_patients"]
+        count=found["units"],
+        rows=found["rows"],
+        sites=len(sites),
+        sites_with_patients=found["sites_with_patients"],
+        group_name=config.evaluation.group_name,
     )
     metrics = {}
     for name, num_sites in found["counts"].items():
@@ -156,7 +218,7 @@ def summarise(
             cause = unit_influence.obstacle(name, model.asked, model.sums) or cause
             metrics[name] = LocalComparison(difference=MetricEstimate(cause=cause), num_sites=num_sites)
     own = {site: _of_site(sums, names, model.asked) for site, sums in found["sites"].items()}
-    return Baseline(rounds=rounds, units=units, metrics=metrics, sites=own)
+    return dataclasses.replace(without_sums(config, journal.state, ""), units=units, metrics=metrics, sites=own)
 
 
 def _means_among(names: Sequence[str], asked: Sequence[str]) -> frozenset[str]:

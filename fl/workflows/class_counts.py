@@ -15,7 +15,7 @@ from fl.aggregation.aggregator import Aggregator, MetricSum
 from fl.aggregation.exchange import Exchange
 from fl.errors import RunError
 from fl.journal import events
-from fl.metrics import pooled
+from fl.metrics import decisions, pooled
 from fl.projects.script import is_script
 from fl.protocol import metric_parts
 from fl.protocol.operations import CountClasses
@@ -33,9 +33,10 @@ _WEIGHTS_HINT = "write one weight for each class, such as class_weights = [1, 20
 
 
 def are_needed(config: RunConfig) -> bool:
-    """Return whether a run needs class counts: for class weights, or to name the masked per-class metrics."""
+    """Return whether a run needs class counts: for class weights, masked per-class metrics or a threshold."""
     per_class = pooled.of_classes(config.evaluation.metrics or ())
-    return config.training.class_weights == "balanced" or bool(config.secagg and per_class)
+    may_lack_two = config.evaluation.threshold_for and not pooled.class_count(config.task)
+    return config.training.class_weights == "balanced" or bool((config.secagg and per_class) or may_lack_two)
 
 
 def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> None:
@@ -76,6 +77,9 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
     if is_balanced:
         _check_balanced(counts, exchange.journal.state.data_warnings)
+    if config.evaluation.threshold_for and num_classes != 2:
+        problem = f"{decisions.TWO_CLASSES}, but its evaluation shows {num_classes or 'none'}"
+        raise RunError(problem, hint="leave evaluation.threshold_for out", key="evaluation.threshold_for")
     num_examples = total.num_examples if is_balanced else 0
     exchange.journal.append(events.ClassesCounted(sites=total.num_sites, num_examples=num_examples, counts=counts))
     if any(counts):  # otherwise only their number is known

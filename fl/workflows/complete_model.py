@@ -89,27 +89,31 @@ def fetch_base(
 
 
 def complete(journal: Journal, rounds: Iterable[int]) -> None:
-    """Add the frozen tensors to the model files of these rounds, if the journal has them. Safe to repeat after a crash.
+    """Add the journal's frozen tensors and threshold to the model files of these rounds. Safe to repeat after a crash.
 
     Raises:
         StorageError: If writing fails.
     """
     base_path = journal.directory / BASE_FILE
-    if not base_path.is_file():
-        return
+    chosen = journal.state.threshold
     for number in rounds:
         path = checkpoint.model_path(journal.directory, number)
-        if number in journal.state.completed_models or not path.is_file():
+        point = chosen.operating_point if chosen and chosen.round == number else None
+        if number in journal.state.completed_models or not (path.is_file() and (point or base_path.is_file())):
             continue
-        with ArrayFile(base_path) as base, ArrayFile(path) as model:
-            arrays = base.arrays() | model.arrays()
-            header = {**model.metadata, HEADER: json.dumps([name for name, _ in model.layout.entries])}
-            all_arrays = LazyArrays(base.layout, arrays.__getitem__)
+        with ArrayFile(path) as model, contextlib.ExitStack() as stack:
+            arrays, layout = model.arrays(), model.layout
+            header = {**model.metadata, **(point.as_header() if point else {})}
+            if base_path.is_file():
+                base = stack.enter_context(ArrayFile(base_path))
+                arrays, layout = base.arrays() | arrays, base.layout
+                header[HEADER] = json.dumps([name for name, _ in model.layout.entries])
+            all_arrays = LazyArrays(layout, arrays.__getitem__)
             _, digest = spool.spool(path.with_name(PENDING), all_arrays, None, metadata=header)
             del arrays, all_arrays
         journal.append(events.ModelCompleted(round=number, model_digest=digest))
         install_pending(journal)
-    base_path.unlink()
+    base_path.unlink(missing_ok=True)
 
 
 def install_pending(journal: Journal) -> None:

@@ -65,7 +65,7 @@ def _ask(aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare
     if refusal := interval_step.check_sites(aggregator, sites):
         raise RunError(refusal)
     histograms = {name: count for name, count in model.totals.items() if HISTOGRAM.fullmatch(name)}
-    query = MeanPlacements(model=prepare(model.file), totals=histograms, score_edges=model.score_edges)
+    query = MeanPlacements(model=prepare(model.file), totals=histograms, **model.settings)
     name = f"corrected auroc {query.model[:8]}"
     result = interval_step.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites)
     found = result.value

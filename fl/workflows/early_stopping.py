@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import math
-
 from fl.journal import events
-from fl.journal.best_round import BestRound, best_round, comparable, value_of
+from fl.journal.best_round import BestRound, best_round, value_of
 from fl.journal.state import RunState
-from fl.metrics import direction_of, pooled
+from fl.metrics import direction_of, pooled, selection
 from fl.runfile import RunConfig
 
 
@@ -41,15 +39,9 @@ def _without_improvement(config: RunConfig, state: RunState, best: BestRound) ->
     """Count the evaluations since the last record of the best round's metric."""
     metric = config.evaluation.best_by or best.metric
     sign = 1 if direction_of(metric, config.evaluation.directions) == "higher" else -1
-    record = -math.inf
-    without_improvement = 0
-    for _, entry in sorted(state.rounds.items()):
-        if best.at not in entry.evaluated or entry.evaluated[best.at].undefined.get(metric) in pooled.WITHHELD_CAUSES:
-            continue
-        value = sign * comparable(value_of(metric, entry.evaluated[best.at].metrics))
-        if math.isfinite(value) and value > record:  # a tie is no improvement
-            record = value
-            without_improvement = 0
-        elif record > -math.inf:
-            without_improvement += 1
-    return without_improvement
+    evaluations = (entry.evaluated[best.at] for _, entry in sorted(state.rounds.items()) if best.at in entry.evaluated)
+    return selection.without_improvement(
+        sign * value_of(metric, it.metrics)
+        for it in evaluations
+        if it.undefined.get(metric) not in pooled.WITHHELD_CAUSES
+    )

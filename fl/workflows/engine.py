@@ -64,6 +64,7 @@ class BaseEngine(abc.ABC):
         """Whether the task is a script that may call ``pooled``. Only then are the sites asked for its calls."""
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
+        self.exchange.external = frozenset(config.evaluation.external_sites or ())
         self.exchange.strategy_name = config.strategy["name"]
         if config.has_masked_sums:
             from fl.aggregation.secure import require_masking  # imports cryptography

@@ -76,13 +76,13 @@ class TrainedModel:
 
 
 def from_journal(directory: Path) -> TrainedModel:
-    """Return the newest model of a run or simulation.
+    """Return the resulting model of a run or simulation.
 
     Raises:
         JournalError: If there is no trained model, or its file is damaged.
     """
     state = load_state(directory)
-    number = state.final_model.round if state.final_model else state.committed_rounds
+    number = state.final_model.round if state.final_model else state.result_round
     if state.measured and state.measured.question == "analysis" and not state.final_model:
         raise JournalError(f"the analysis in {directory} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
     if not (state.created and state.model_digest and (number or state.final_model)):
@@ -91,7 +91,8 @@ def from_journal(directory: Path) -> TrainedModel:
             hint=f"fl run report {shlex.quote(str(directory))} shows why",
         )
     path = checkpoint.model_path(directory, number)
-    if not is_intact(path, state.model_digest):
+    digest = state.model_digest if state.final_model else state.digest_of(number)
+    if not (digest and is_intact(path, digest)):
         raise JournalError(f"{path} does not match its digest in the journal", hint="restore it from a backup")
     guarantee = ancestry.of_model(path)
     app_epsilon = ancestry.epsilon_of_app(state) if state.is_app else None
@@ -100,7 +101,7 @@ def from_journal(directory: Path) -> TrainedModel:
         config=None if state.is_app else load_config(directory),
         epsilon=guarantee.epsilon if guarantee else app_epsilon,
         guarantee=guarantee,
-        lineage={"run": state.created.run, "round": number, "parameters_digest": state.model_digest},
+        lineage={"run": state.created.run, "round": number, "parameters_digest": digest},
     )
 
 

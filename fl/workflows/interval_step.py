@@ -38,7 +38,14 @@ class Evaluated:
     sums: Mapping[str, float]
     finer_sums: Mapping[str, float] | None = None
     score_edges: dict[str, tuple[float, ...]] | None = None
+    threshold: float | None = None
+    is_test: bool | None = None
     """See ``PooledSums``."""
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The fields with which a further ``ModelQuery`` repeats the evaluation."""
+        return {"score_edges": self.score_edges, "threshold": self.threshold, "is_test": self.is_test}
 
     @property
     def is_merged(self) -> bool:
@@ -116,7 +123,11 @@ def estimate(
         return Intervals(cause=DATA_CHANGED)
     first = found[0]
     units = Units(
-        count=first["units"], rows=first["rows"], sites=len(sites), sites_with_patients=first["sites_with_patients"]
+        count=first["units"],
+        rows=first["rows"],
+        sites=len(sites),
+        sites_with_patients=first["sites_with_patients"],
+        group_name=aggregator.config.evaluation.group_name,
     )
     estimates = tuple(_of_model(model, sums) for model, sums in zip(models, found, strict=True))
     differences = _differences(models, found) if is_paired else {}
@@ -158,9 +169,9 @@ class _SecondPass(Workflow[_Progress]):
             metrics=tuple(name for name in model.result["metrics"] if not model.cause(name)),
             asked=model.asked,
             totals=_needed_totals(model),
-            score_edges=model.score_edges,
             is_kept=self.is_paired and place == 0,
             other=self.models[0].result["model"] if self.is_paired and place == 1 else None,
+            **model.settings,
         )
         return Step(state.query, model.file)
 

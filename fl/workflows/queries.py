@@ -94,6 +94,8 @@ class PooledSums:
     """The histograms of the last pass with finer bins, if there was one."""
     score_edges: dict[str, tuple[float, ...]] | None = None
     """Those bins."""
+    threshold: float | None = None
+    is_test: bool | None = None
 
 
 @dataclasses.dataclass
@@ -146,7 +148,8 @@ class EvaluateModels(Workflow[_Evaluations]):
         model = {"model": query.to_options()["model"], **_read(query, total), "sites": per_site}
         if not isinstance(query, Evaluation):
             return _Evaluations([*state.models, model], total, pooled=[*state.pooled, PooledSums()])
-        pooled = PooledSums(asked=query.asked, sums=query.pooled_sums(total.vector_P))
+        sums = query.pooled_sums(total.vector_P)
+        pooled = PooledSums(asked=query.asked, sums=sums, threshold=query.threshold, is_test=query.is_test)
         finer = _finer_pass(query, pooled.sums) if ranking.is_unresolved(model.get("undefined", {})) else None
         return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled], finer=finer)
 

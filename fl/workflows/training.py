@@ -69,6 +69,7 @@ from fl.workflows import (
     data_statistics,
     early_stopping,
     evidence,
+    external_step,
     finer_bins,
     head_start,
     personalisation,
@@ -126,6 +127,8 @@ class Engine(BaseEngine):
         checkpoint.check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
         self._choose_split()
+        if not self.state.committed_rounds:
+            external_step.announce(self.exchange, self.config)
         self._standardise()
         self._initialise()
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
@@ -148,6 +151,7 @@ class Engine(BaseEngine):
         self._complete_retained_models()
         if evidence.is_pending(self.config, self.state):
             evidence.run(self.exchange, self.config, self.credentials)
+        external_step.run(self.exchange, self.config)
 
     def _await_reconnection(self) -> None:
         """Keep a resumed attempt or evaluation from omitting the sites that have not found a restored centre yet."""
@@ -244,7 +248,7 @@ class Engine(BaseEngine):
             )
 
     def _complete_models(self) -> None:
-        """Add the frozen parameters to the final model, and to the best one if it is retained."""
+        """Add the frozen parameters and any threshold to the final model, and to the best one if it is retained."""
         complete_model.complete(self.journal, filter(None, (self.state.committed_rounds, self._best_to_retain())))
 
     # ---- round 0: the initial model ----

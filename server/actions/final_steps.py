@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from fl.config.run_kinds import external_sites
 from fl.errors import BusyError, ConfigError
 from fl.journal import events
 from fl.journal.event_log import Journal
@@ -39,7 +40,7 @@ def continue_without(context: ActionContext, actor: Actor, name: str, sites: Col
             hint = f"repeat this when it waits for the site, or after fl run pause {name}"
             raise BusyError(f"run {name} is {run.state}", hint=hint)
         with Journal(context.home.runs / name) as journal:
-            _check(name, journal.state, chosen)
+            _check(name, journal.state, set(chosen).difference(external_sites(run.run_file)))
             if not journal.state.continued_without.issuperset(chosen):
                 journal.append(events.ContinuedWithout(sites=chosen, user=actor.who))
         run.wait = ""  # the run decides again whom it waits for

@@ -30,7 +30,13 @@ from fl.projects import manifest, plugins, uploads
 from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
-from fl.runfile.ineffective_keys import check_methods, check_strategy, with_resolved_overlap, with_task_directions
+from fl.runfile.ineffective_keys import (
+    check_methods,
+    check_strategy,
+    with_resolved_overlap,
+    with_task_directions,
+    with_task_study,
+)
 from fl.runfile.rules import site_minimum
 from fl.system.files import state_directory, write_atomic
 from fl.system.files.file_errors import writing
@@ -138,6 +144,7 @@ class RunActions:
         check_strategy(config, outline)
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
+        config = with_task_study(config, outline)
         config = with_drawn_seed(config)  # only here, so that a repeated request stays the same
         with self._new_directory(config.run.name) as journal:
             journals.create_in(journal, config)
@@ -208,9 +215,18 @@ class RunActions:
         A centre without any such site accepts the run, which waits for them, because no setting would let it start.
         """
         site_minimum.check_listed(config)
-        if config.has_masked_sums and not config.round.sites:
+        external = config.evaluation.external_sites or ()
+        if external or (config.has_masked_sums and not config.round.sites):
             with self._context.store.read() as session:
-                enrolled = selected_sites(session, config.run.dataset, project, ())
+                offering = selected_sites(session, config.run.dataset, project, ())
+            if absent := next((site for site in external if site not in offering), None):
+                raise ConfigError(
+                    f"evaluation.external_sites names {absent}, but no such site offers the run's dataset",
+                    hint="fl site list",
+                    key="evaluation.external_sites",
+                )
+        if config.has_masked_sums and not config.round.sites:
+            enrolled = [site for site in offering if site not in external]
             if enrolled:
                 site_minimum.check(config, len(enrolled), "enrol more sites")
 

@@ -91,6 +91,11 @@ def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
     print_table(result.evaluation_table(found, labels))
     for line in (result.describe_evaluation(found), *result.margin_notes(found), *result.undefined_notes(found)):
         console.say(line)
+    if on := found.get("on"):
+        console.say("these are the sets of the final test" if on == "test" else "these are all of the site's examples")
+    for label, model in zip(labels, found["models"], strict=True):
+        if "threshold" in model:
+            console.say(f"{label} is positive from a score of {model['threshold']:.6g}, its stored threshold")
     intervals = result.intervals_of(found)
     if intervals and any(model["metrics"] for model in found["models"]):
         from fl.report.evidence import tables

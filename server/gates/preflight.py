@@ -70,4 +70,6 @@ def _evaluation_rows(config: RunConfig, examples: int | None) -> int:
     assert config.privacy
     holdout, turns = config.holdout or DEFAULT, config.privacy.terms(config.run.rounds).turns or 1
     fraction = 1 / holdout.folds if holdout.folds else holdout.hashed_fraction or 0.0
+    if holdout.validation:
+        fraction = holdout.validation * (1 - fraction)
     return round((examples or 0) * turns * fraction / (1 - fraction))

@@ -118,7 +118,11 @@ def as_query(
         training=config.training,  # the batch size, the device and the loss
         round=rounds,
         evaluation=EvaluationConfig(
-            metrics=config.evaluation.metrics, split=config.evaluation.split, directions=config.evaluation.directions
+            metrics=config.evaluation.metrics,
+            split=config.evaluation.split,
+            directions=config.evaluation.directions,
+            final_test=config.evaluation.final_test if measure.on else None,
+            group_name=config.evaluation.group_name,
         ),
         holdout=config.holdout,
         secagg=secure,
@@ -138,6 +142,7 @@ def model_query(
     scope: Scope = DEFAULT_SCOPE,
     unattended: bool = False,
     intervals: bool | None = False,
+    on: Literal["test", "external"] | None = None,
 ) -> RunConfig:
     """Build an evaluation of models on the same data, or a vote on one. It follows the first model's run file.
 
@@ -149,6 +154,7 @@ def model_query(
         scope: The dataset and the purpose.
         unattended: See ``as_query``.
         intervals: Whether to ask for confidence intervals. ``None``: if the first model's run did.
+        on: See ``MeasureSection.on``. External ``sites`` answer without masks.
 
     Raises:
         ConfigError: If a Flower app trained a model, or the models' tasks read the data differently.
@@ -161,7 +167,9 @@ def model_query(
         raise has_no_task(f"{of_app.label} comes from")
     first, *others = models
     config = RunConfig.from_dict(first.run_file)
-    for model in models:
+    if on == "external":
+        secagg, intervals = False, True if intervals is None else intervals
+    for model in () if on == "external" else models:
         check_has_test_set(RunConfig.from_dict(model.run_file), model.label)
     for other in others:
         check_same_task(config, other.run_file["task"], f"{first.label} and {other.label}")
@@ -177,9 +185,11 @@ def model_query(
         models=tuple(model.row.path for model in models),
         metrics=tuple(sorted(known)) or MeasureSection(question="readiness").metrics,
         model_options=tuple({key: task[key] for key in keys if key in task} for task in tasks) if keys else None,
+        on=on,
     )
     if sites is None:  # another dataset is usually at other sites
         sites = config.round.sites if scope.dataset in (None, config.run.dataset) else ()
+        sites = [site for site in sites if site not in (config.evaluation.external_sites or ())]
     verb = "vote" if question == "vote" else "evaluate"
     title = "-".join([verb, *(str(model.row.number or f"round-{model.row.round}") for model in models)])
     config = journals.with_study(config, scope.dataset, scope.purpose)

@@ -102,7 +102,7 @@ class Gateway:
             self.counters,
             self._changed,
             home / "files",
-            lambda run_id: study_of(store, run_id) if store else Study(),
+            lambda run_id, site: study_of(store, run_id, site) if store else Study(),
         )
         self._is_standby = self._calls.leases.is_standby = Home(home).standby.exists
         self._calls.notices.revoked = registry.revoked

@@ -121,7 +121,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 status, body = await self._calls.call(node, request)
                 if changes != self._admission.changes:  # the site may have been revoked during a long poll
                     await self._admission.authenticate(certificate(context))
-                study = await self._calls.study(request) if status == 200 else ""
+                study = await self._calls.study(node, request) if status == 200 else ""
                 return link.FleetAnswer(status=status, body=body, study=study)
             except NotReadyError as err:
                 return link.FleetAnswer(status=UNAVAILABLE, refusal=err.message)

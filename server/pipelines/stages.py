@@ -13,7 +13,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from fl.config.names import printable
@@ -105,7 +105,7 @@ class Stages:
 
     def _take_model(self, runs: Mapping[str, Run]) -> None:
         run = runs["train"]
-        final = select(Model.number).where(Model.run == run.number, Model.round == run.rounds_done)
+        final = select(func.max(Model.number)).where(Model.run == run.number)  # the result is registered last
         self._execution.model = self._session.scalar(final)
         if run.rounds_done < run.rounds_wanted and (refusal := self._budget_refusal(run)):
             rounds = f"{run.rounds_done} of {counted(run.rounds_wanted, 'round')}"

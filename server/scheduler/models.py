@@ -40,7 +40,7 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
         now_s: Unix time in seconds.
 
     Returns:
-        The final model's row; ``None`` if there is none, or its file is missing.
+        The row of the run's result, which has the highest number; ``None`` if there is none, or its file is missing.
     """
     model = _register_models(session, run, journal, seen, now_s)
     model_cards.record(session, run, journal, seen.committed)
@@ -78,12 +78,13 @@ def _register_models(session: Session, run: Run, journal: Path, seen: JournalSum
         _record_lineage(session, run, journal)
         return _register_round(session, run, journal, seen, seen.final_model, now_s)
     config = run.run_file
+    rounds = [seen.committed]
     if config.get("journal", {}).get("keep_best"):
         state = load_state(journal)
         best = best_round(state, config["evaluation"].get("best_by"), directions=config["evaluation"].get("directions"))
         if best and (committed := state.round(best.round).committed):
-            _register_round(session, run, journal, seen, committed, now_s)
-    return _register_round(session, run, journal, seen, seen.committed, now_s)
+            rounds.insert(int(best.round == state.result_round), committed)
+    return [_register_round(session, run, journal, seen, committed, now_s) for committed in rounds][-1]
 
 
 def _record_lineage(session: Session, run: Run, journal: Path) -> None:

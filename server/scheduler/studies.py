@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Any
 
 from sqlalchemy import select
 
+from fl.config.run_kinds import external_sites
 from fl.protocol import protection
 from fl.protocol.study import FOR_AUROC, Study
 from server.scheduler.states import ACTIVE
@@ -15,8 +18,8 @@ from server.store import Store, model_parents
 from server.store.tables import Run
 
 
-def study_of(store: Store, flower_run: int) -> Study | None:
-    """Return the description of a Flower run.
+def study_of(store: Store, flower_run: int, site: str = "") -> Study | None:
+    """Return the description of a Flower run for a site.
 
     Returns:
         An empty study for a run that was submitted to SuperLink directly. ``None`` if the scheduler is submitting a run
@@ -33,7 +36,7 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             return None if is_submitting else Study()
         tables = {} if run.is_app else run.run_file
         has_baseline = tables.get("baseline") is not None
-        return Study(
+        study = Study(
             run=run.name,
             project=run.project,
             submitter=run.submitted_by,
@@ -45,6 +48,21 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             intervals=_further_sums(tables),
             baseline="requested" if has_baseline else "",
         )
+    if model := _tested_at(site, study.run, tables):
+        unmasked = protection.declared({**tables, "secagg": False})
+        return dataclasses.replace(study, only_tests=model, protection=unmasked, baseline="")
+    return study
+
+
+def _tested_at(site: str, run: str, tables: Mapping[str, Any]) -> str:
+    """Return ``Study.only_tests`` for a run file."""
+    measure = tables.get("measure") or {}
+    if measure.get("on") != "external":
+        return f"the one that run {run} chooses" if site in external_sites(tables) else ""
+    path = PurePath(measure["models"][0])
+    if path.stem.isdecimal():
+        return f"model {path.stem}"
+    return f"round {path.parent.name.lstrip('0')} of run {path.parent.parent.parent.name}"
 
 
 def _further_sums(tables: Mapping[str, Any]) -> str:

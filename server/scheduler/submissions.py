@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import select
 
+from fl.config.run_kinds import named_sites
 from fl.flower.grid.gateway_client import GatewayClient
 from fl.journal import app_sites, expected_sites
 from fl.journal.app_run import AppRun
@@ -81,7 +82,7 @@ class Submissions:
 
     def eligible_sites(self, run: Run, app: AppRun | None) -> set[str]:
         """Return the active sites that may take part in a run."""
-        selected = app.sites if app else run.run_file.get("round", {}).get("sites") or None
+        selected = app.sites if app else named_sites(run.run_file)
         with self._store.read() as session:
             reports = session.execute(select(Site.id, Site.report).where(Site.state == "active")).all()
         expected = {site for site, report in reports if _offers(report, run.dataset, run.project)}

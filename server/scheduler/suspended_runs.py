@@ -17,6 +17,7 @@ from sqlalchemy import select
 
 from fl.aggregation.exchange import OFFLINE_WAIT_S, SUSPEND_OFFLINE_AFTER_S
 from fl.aggregation.waiting import suspension
+from fl.config.run_kinds import named_sites
 from fl.errors import BusyError, JournalError
 from fl.journal import app_sites, events
 from fl.journal.event_log import Journal, load_state
@@ -133,7 +134,7 @@ class SuspendedRuns:
             return None
         if event is None:
             return None
-        selected = run.run_file.get("round", {}).get("sites") or None
+        selected = named_sites(run.run_file)
         eligible = app_sites.load(self._runs / run.name) if run.is_app else selected
         suspended_s = run.changed_s if run.wait else self._now()
         condition = self._conditions[run.number] = WaitCondition(event, suspended_s, eligible)

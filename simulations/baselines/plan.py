@@ -166,6 +166,11 @@ def _with_fixed_data(scenario: Scenario, task: Task) -> tuple[Scenario, tuple[st
     if not config.kind.has_rounds or scenario.population.pooled:
         cause = "population.pooled" if config.kind.has_rounds else f"[{config.kind.table}]"
         raise ConfigError(f"a run with {cause} trains no federation to compare", hint="leave it out")
+    if config.evaluation.final_test or config.evaluation.threshold_for or config.evaluation.external_sites:
+        raise ConfigError(
+            "this comparison has no final test, threshold or external site",
+            hint="add [baseline] and use fl sim run; --leave-one-site-out tests at each site in turn",
+        )
     if scenario.population.examples or any("examples" in entry for entry in population.entries.values()):
         raise ConfigError(
             "with population.examples the sites' samples overlap, so one site would train on another's test examples",

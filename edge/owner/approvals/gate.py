@@ -15,6 +15,7 @@ from edge.owner.approvals import (
     coverage,
     dataset_identity,
     held_studies,
+    only_testing,
     policy_gaps,
     sent_base,
     store,
@@ -97,6 +98,7 @@ def decide(
     scope = scope_of(request, dataset.name)
     if request.job:
         scope = _bound(scope, request, dataset)
+    tested_model = only_testing.tested_model(request) if scope.only_tests else ""
     gaps = [*gaps, *policy_gaps.of_selections(undeclared, dataset)]
     history = dataset_identity.peek(home) if is_repeat else dataset_identity.current(home)
     need = coverage.of_gaps(home, [*gaps, *idle_gaps], dataset.name, history)
@@ -118,6 +120,8 @@ def decide(
         refusal.study = entry.id
         raise refusal
     if entry.decision and state == "approved":
+        if tested_model:
+            only_testing.claim(home, entry, tested_model)
         return Approval(
             id=entry.id,
             is_approved=True,
@@ -191,6 +195,7 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
                 columns=columns_of(job.task),
                 protection=json.dumps(to_dict(protection), sort_keys=True),
                 row_rule=row_rule.BY_TERM if row_rule.nullable_in_task(job.task) else None,
+                only_tests=study.only_tests or None,
             )
             if base := sent_base.of_request(request):
                 scope = dataclasses.replace(scope, base=dataclasses.asdict(base))

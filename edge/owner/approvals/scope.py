@@ -48,6 +48,8 @@ class Scope:
     """Set under any policy if the rules of ``fl.data.row_rule`` can differ. See ``coverage.Need.with_row_rule``."""
     base: Mapping[str, Any] | None = None
     """The digest, files and chat templates of the base model that the run sends, if any."""
+    only_tests: str | None = None
+    """``Study.only_tests``; see ``only_testing``."""
 
     @functools.cached_property
     def text(self) -> str:

@@ -128,17 +128,20 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
             smallest = np.where(sizes > 0, sizes, np.inf).argmin()
             found.levels["task.strata"] = {"smallest stratum": strata_N == smallest}
     holdout = holdout_of(site.split)
-    for fold in range(holdout.folds or 1):
-        at = dataclasses.replace(site, split=dataclasses.replace(holdout, fold=holdout.folds and fold).as_split())
+    splits = {"test set": holdout}
+    if holdout.folds:
+        splits = {f"test set {fold}": dataclasses.replace(holdout, fold=fold) for fold in range(holdout.folds)}
+    elif holdout.validation:
+        splits = {"test set": holdout.final_test(), "validation set": holdout}
+    for name, split in splits.items():
+        at = dataclasses.replace(site, split=split.as_split())
         if isinstance(source, TabularData):
             parts = split_rows(source, table, np.arange(table.num_rows), at)
         else:
             choose = source._chosen if isinstance(source, Images) else source._rows
             parts = {"training": choose(at, "training")[1], "evaluation": choose(at, "evaluation")[1]}
         for part, rows in parts.items():
-            label = _TRAINING if part == "training" else "test set"
-            if holdout.folds:
-                label += f" {fold}"
+            label = name if part == "evaluation" else f"{_TRAINING} {split.fold}" if split.folds else _TRAINING
             found.sets[label] = used_N & np.isin(np.arange(len(used_N)), rows)
     return found
 

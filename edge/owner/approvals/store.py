@@ -10,6 +10,7 @@
     decisions/DIGEST.approved     marks a study that was approved before it was rejected
     decisions/DIGEST.suspended    marks an approval that covers nothing until it is repeated
     coverage/DIGEST-TIME.json     what the approval of that time covers
+    tested/DIGEST.json            the model for which an external validation's approval was used (``only_testing``)
     remembered/DIGEST.json        a copy of a rejected or revoked study, while related studies wait for the owner
     datasets.json                 the identities of the datasets (``dataset_identity``)
     settled.json                  when the owner settled each removed dataset (``removed_datasets``)
@@ -366,6 +367,25 @@ def read_shown(home: Home, scope: Scope) -> Coverage | None:
 def write_shown(home: Home, scope: Scope, coverage: Coverage) -> None:
     with contextlib.suppress(StorageError):  # whoever cannot write here cannot approve either
         _write(_shown_path(home, scope), json.dumps(coverage.to_json()).encode())
+
+
+def claim_approval(home: Home, scope: Scope, decision: Decision, model: str) -> str:
+    """Record that an approval is used for a model, unless it has one; return that model, or none if it is damaged.
+
+    Raises:
+        StorageError: If writing fails.
+    """
+    path = home.approvals / "tested" / f"{scope.digest}.json"
+    if path.exists():
+        try:
+            claimed = json.loads(path.read_bytes())
+            if claimed["approved_s"] == decision.at_s:
+                return str(claimed["model"])
+        except _DAMAGED:
+            if path.stat().st_mtime >= decision.at_s:
+                return ""
+    _write(path, json.dumps({"approved_s": decision.at_s, "model": model}).encode())
+    return model
 
 
 def _delete_outdated(home: Home, scope: Scope, decision: Decision) -> None:

@@ -138,6 +138,8 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
     protection = MinimumProtection.decode(scope.protection).describe() if not is_app else None
     if protection and reveals_site(entry):
         protection += f"; {BY_SITE}"
+    if protection and scope.only_tests:
+        protection += f"; the site does not train, and an approval covers the test of one model: {scope.only_tests}"
     return StudySummary(
         id=entry.id,
         digest=scope.digest,

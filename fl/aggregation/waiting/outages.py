@@ -58,6 +58,8 @@ class Outages:
         self._num_brief = 0
         self.interrupted: set[str] = set()
         """The sites whose latest request has ended in an interruption."""
+        self.also_needed: Collection[str] = ()
+        """The sites that count as participants although they are in no round."""
         last = journal.state.last_suspension
         reasons = {site: last.reason_of(site) for site in last.causes} if last else {}
         self.lacking_room = {site: reason for site, reason in reasons.items() if reason.cause is Cause.NO_ROOM}
@@ -124,7 +126,7 @@ class Outages:
     def _participants(self) -> set[str]:
         """Return the sites that were selected for a round or are in a sum; none until the run has started."""
         state = self._journal.state
-        sites = set(state.training.selected)
+        sites = {*state.training.selected, *self.also_needed}
         if entry := state.rounds.get(state.committed_rounds + 1):
             sites.update(*(opened.cohort for opened in entry.opened))
         if not state.planned_rounds:

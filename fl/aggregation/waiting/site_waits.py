@@ -104,6 +104,8 @@ class Waiter(abc.ABC):
     def __init__(self, journal: Journal, sites: Sites, config: RoundConfig, *, minimum: int) -> None:
         self.journal, self.sites, self.config, self.minimum = journal, sites, config, minimum
         self._only = frozenset(config.sites)
+        self.external: frozenset[str] = frozenset()
+        """The sites that only test. They count as offline unless ``_only`` has nothing else."""
         self.strategy_name = ""
         self._strategy_minimum = minimum  # secure aggregation may raise ``minimum``
         self._timeouts = Timeouts.of(config)
@@ -135,6 +137,8 @@ class Waiter(abc.ABC):
         online = self.sites.online()
         if lacking_room := self.outages.lacking_room:
             online = [site for site in online if site not in lacking_room]
+        if self.external and not (self._only and self._only <= self.external):
+            online = [site for site in online if site not in self.external]
         return [site for site in online if site in self._only] if self._only else online
 
     def unavailable(self, sites: Collection[str]) -> dict[str, str]:
@@ -180,6 +184,13 @@ class Waiter(abc.ABC):
     def _online_without_room(self) -> set[str]:
         lacking_room = self.outages.lacking_room
         return lacking_room.keys() & self.sites.online() if lacking_room else set()
+
+    def _online_but_uncounted(self) -> set[str]:
+        """Return the run's connected sites that ``online`` omits."""
+        if not self.external:
+            return self._online_without_room()
+        omitted = set(self.sites.online()).difference(self.online())
+        return omitted & {*self.config.sites, *self.external} if self.config.sites else omitted
 
     def explain_minimum(self, available: int) -> str:
         """Return a clause for an error that names the strategy or the masking, if it has too few sites."""
@@ -442,7 +453,7 @@ class Waiter(abc.ABC):
             opens_s = first_overlap_s(self.sites.hours(), wait.sites, wait.needed, least_s=0.0, now_s=now_s)
             wait = dataclasses.replace(wait, until_s=max(wait.until_s, opens_s or 0.0))
         if wait.num_online is not None:  # the scheduler counts all connected sites
-            wait = dataclasses.replace(wait, num_online=wait.num_online + len(self._online_without_room()))
+            wait = dataclasses.replace(wait, num_online=wait.num_online + len(self._online_but_uncounted()))
         start_left_s = self._start_timeout.left_s if self._start_timeout else None
         self.suspender.suspend(wait, start_left_s=start_left_s)
 

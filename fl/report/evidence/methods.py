@@ -10,6 +10,7 @@ from fl.config.run_kinds import is_masked
 from fl.metrics.estimates import Evidence
 from fl.projects.script import is_script
 from fl.report.analysis.sentences import joined
+from fl.report.evidence import tables
 from fl.report.state_resets import reset_sites
 from fl.runfile.ineffective_keys import keys_without_effect
 from fl.system.text import counted
@@ -20,8 +21,12 @@ if TYPE_CHECKING:
 SELECTED = "these evaluation sets also decided when the training stopped, so the results may be optimistic"
 
 
-def selection_note(state: RunState) -> str:
-    """Say so if the data behind the last model's results has selected that model."""
+def selection_note(state: RunState, config: Mapping[str, Any]) -> str:
+    """Say so if the data behind the run's results has selected its model."""
+    if config.get("evaluation", {}).get("final_test"):
+        return ""
+    if note := state.evidence and tables.selection_note(state.evidence):
+        return note
     return SELECTED if state.stopped and state.stopped.at == "sites" else ""
 
 
@@ -30,8 +35,10 @@ def paragraph(state: RunState, config: Mapping[str, Any]) -> str:
     assert state.evidence
     sentences = [
         *_training(state, config),
+        *_choices(state.evidence),
         *_evaluation(state, config, state.evidence),
         *_baseline(config, state.evidence, keys_without_effect(state.warnings)),
+        *_external(state),
     ]
     return " ".join(sentences)
 
@@ -59,9 +66,31 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
         else:
             yield f"Training was differentially private, with {terms}."
     if stopped := state.stopped:
-        place = "the same evaluation sets as below" if stopped.at == "sites" else "the centre's own data"
+        place = _selecting_sets(state.evidence) if stopped.at == "sites" else "the centre's own data"
         evaluations = counted(stopped.patience, "evaluation")
         yield f"Training stopped when {stopped.metric} on {place} had not improved in {evaluations}."
+
+
+def _selecting_sets(evidence: Evidence | None) -> str:
+    return "the sites' validation sets" if evidence and evidence.is_test else "the same evaluation sets as below"
+
+
+def _choices(evidence: Evidence) -> Iterator[str]:
+    sets = _selecting_sets(evidence)
+    if evidence.chosen_by:
+        yield f"The model of round {evidence.round} was chosen, because it had the best {evidence.chosen_by} on {sets}."
+    if point := evidence.operating_point:
+        achieved = "" if point.achieved is None else f", where it achieved {point.achieved:.3f}"
+        yield (
+            f"Its threshold, {tables.describe_threshold(point)}, was read for a {point.metric} of {point.target:g} "
+            f"from the pooled score histograms of {sets}{achieved}."
+        )
+
+
+def _external(state: RunState) -> Iterator[str]:
+    if rows := [result.rows for result in state.external.values() if result.rows]:
+        sites = counted(len(rows), "external site")
+        yield f"The chosen model was also tested, unchanged, at {sites} with {counted(sum(rows), 'row')}."
 
 
 def _local_settings(config: Mapping[str, Any], unused: Collection[str]) -> list[str]:
@@ -89,11 +118,17 @@ def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) 
     units = evidence.intervals.units
     if units is None:
         return
-    yield f"The last round's model was evaluated at {counted(units.sites, 'site')} on {_test_set(config)}: {units}."
+    model = (
+        "The last round's model"
+        if evidence.round == state.committed_rounds and not evidence.chosen_by
+        else "That model"
+    )
+    test_set = "separate test sets, which had chosen nothing" if evidence.is_test else _test_set(config)
+    yield f"{model} was evaluated at {counted(units.sites, 'site')} on {test_set}: {units}."
     if others := state.trained.difference(evidence.sites):
         yield f"That evaluation omitted {len(others)} of the {counted(len(state.trained), 'site')} that had trained it."
-    errors = ", with cluster-robust standard errors by patient" if units.sites_with_patients else ""
-    yield f"Confidence intervals are Wald intervals at the 95 % level{errors}."
+    errors = f", with cluster-robust standard errors by {units.group}" if units.sites_with_patients else ""
+    yield f"Confidence intervals are at the 95 % level, Wilson's for proportions and otherwise Wald's{errors}."
     if "auroc" in evidence.intervals.models[0] and "auroc" in (config["evaluation"].get("metrics") or ()):
         clustered = ", extended to clusters as by Obuchowski (1997)" if units.count < units.rows else ""
         yield (
@@ -109,7 +144,7 @@ def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) 
         yield "Sites merged histogram bins with small counts, so the AUROC is approximate."
     if 0 < evidence.curve_rows < units.rows:
         yield f"Metrics of classes cover {counted(evidence.curve_rows, 'row')}, because sites withheld small counts."
-    if selection_note(state):
+    if selection_note(state, config):
         yield "No separate validation set was used, so these results may be optimistic."
 
 
@@ -133,15 +168,23 @@ def _baseline(config: Mapping[str, Any], evidence: Evidence, unused: Collection[
     yield (
         f"For comparison, each site{exception} trained a model on its own data alone, "
         "from the same initial parameters, "
-        f"for {counted(baseline.rounds, 'round')} {settings}."
+        f"for {'up to ' if baseline.is_selected else ''}{counted(baseline.rounds, 'round')} {settings}."
     )
+    chosen = [
+        what
+        for what, is_chosen in (("round", baseline.is_selected), ("threshold", evidence.operating_point))
+        if is_chosen
+    ]
+    if chosen:
+        yield f"Each site chose its model's {joined(chosen)} by the same rule, on its own data."
     yield "These models used no server optimiser or proximal term."
     if baseline.units is None:
         yield "These comparisons stayed at the sites."
         return
     yield (
-        "Both last-round models were compared within each site by paired differences, which were averaged over the "
-        "sites in proportion to their evaluation rows. These intervals cover the sampling of patients or rows for "
+        f"Both {'chosen' if chosen else 'last-round'} models were compared within each site by paired differences, "
+        "which were averaged over the sites in proportion to their evaluation rows. These intervals cover the "
+        f"sampling of {baseline.units.group}s or rows for "
         "these sites and models, and not the choice of sites or the randomness of training. P-values are two-sided "
         "and were not adjusted for multiple comparisons."
     )

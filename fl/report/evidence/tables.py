@@ -11,6 +11,7 @@ from fl.console import Table
 from fl.metrics import APPROXIMATE_AUROC, direction_of
 from fl.metrics.combining import SITE_MEAN
 from fl.metrics.estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
+from fl.metrics.operating_point import OperatingPoint
 from fl.metrics.pooled import MEAN_METRICS
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
@@ -81,7 +82,8 @@ def intervals_table(intervals: Intervals, labels: Sequence[str]) -> Table:
 def intervals_notes(intervals: Intervals) -> list[str]:
     """Name the unit, and why any metric has no interval."""
     if intervals.units is None:
-        return [f"there are no intervals: {intervals.cause}"]
+        undefined = {name: it for model in intervals.models for name, it in model.items()}
+        return [f"there are no intervals: {intervals.cause}", *_causes(undefined, "no value for")]
     if not any(intervals.models):
         return [NO_METRICS]
     notes = [f"the intervals cover the sampling of {intervals.units}, but not the randomness of training"]
@@ -155,6 +157,8 @@ def baseline_notes(baseline: Baseline) -> list[str]:
         "each difference is federated minus local within a site, averaged over the sites by their rows; "
         "its interval covers only these sites and these models"
     ]
+    if baseline.is_selected:
+        notes.append("each site chose its own model's round by the same rule")
     if baseline.without:
         notes.append(f"there is no local model at {formatting.names(baseline.without, MAX_NAMED_SITES)}")
     if any(
@@ -174,10 +178,70 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     if units and 0 < evidence.curve_rows < units.rows:
         rows = formatting.plural(evidence.curve_rows, "row")
         notes.append(f"metrics of classes, such as auroc, cover {rows}; their sites withheld the others")
+    notes += _matrix_notes(evidence.confusion_matrix or ())
     if units:
         notes.append(f"these figures cover {formatting.names(evidence.sites, MAX_NAMED_SITES)}")
     omitted = list(evidence.without.items())[:MAX_NAMED_SITES] if units else []
     return notes + [f"they omit {site}, which has trained the model: {why}" for site, why in omitted]
+
+
+def _matrix_notes(matrix: Sequence[Sequence[int]]) -> list[str]:
+    if len(matrix) != 2:
+        return []
+    (tn, fp), (fn, tp) = matrix
+    return [f"true positives {tp:,}, false negatives {fn:,}, false positives {fp:,}, true negatives {tn:,}"]
+
+
+def selection_note(evidence: Evidence) -> str:
+    """Say so if the data behind a run's table has also chosen its model or threshold."""
+    chosen = [
+        what for what, by in (("this model", evidence.chosen_by), ("its threshold", evidence.operating_point)) if by
+    ]
+    if evidence.is_test or not chosen:
+        return ""
+    return f"these evaluation sets also selected {' and '.join(chosen)}, so the results may be optimistic"
+
+
+def describe_threshold(point: OperatingPoint) -> str:
+    """Name a threshold in the unit of the model's outputs."""
+    return (
+        f"a score of {point.threshold:.6g}"
+        if point.probability is None
+        else f"a probability of {point.probability:.6g}"
+    )
+
+
+def choice_notes(evidence: Evidence) -> list[str]:
+    """Say how the model and its threshold were chosen."""
+    notes = []
+    sets = "the validation sets" if evidence.is_test else "the evaluation sets"
+    if evidence.chosen_by and evidence.is_test:
+        notes.append(f"{sets} chose this round by {evidence.chosen_by}")
+    if point := evidence.operating_point:
+        achieved = "the sites withhold the value" if point.achieved is None else f"it achieves {number(point.achieved)}"
+        notes.append(
+            f"a case is positive from {describe_threshold(point)}, which was read for a {point.metric} of "
+            f"{point.target:g} on {sets}; there {achieved}"
+        )
+    return notes
+
+
+def external_table(evidence: Evidence) -> Table | None:
+    """Return the metrics with a column for each external site that has any."""
+    results = {site: it.intervals for site, it in (evidence.external or {}).items() if it.intervals.models}
+    models = tuple(intervals.models[0] for intervals in results.values())
+    return intervals_table(Intervals(models=models), [printable(site) for site in results]) if results else None
+
+
+def external_notes(evidence: Evidence) -> list[str]:
+    """Return the notes below that table."""
+    notes = []
+    for site, result in (evidence.external or {}).items():
+        own = [f"there is no result: {result.intervals.cause}"]
+        if result.rows:
+            own = [*intervals_notes(result.intervals), *_matrix_notes(result.confusion_matrix)]
+        notes += [f"at {site}, {note}" for note in own]
+    return notes
 
 
 def num_sites(evidence: Evidence) -> int:
@@ -188,15 +252,18 @@ def num_sites(evidence: Evidence) -> int:
 def pooled_sets(evidence: Evidence) -> str:
     """Name the data of a run's pooled metrics."""
     share = f" of only {len(evidence.sites)} of {num_sites(evidence)} sites" if evidence.without else ""
-    return f"the pooled evaluation sets{share}"
+    return f"the pooled {'test' if evidence.is_test else 'evaluation'} sets{share}"
 
 
 def print_evidence(evidence: Evidence) -> None:
     """Print a run's tables on stdout, each with its notes."""
     baseline = evidence.baseline
-    if evidence.intervals.units:
+    if evidence.intervals.models:
         console.print_text(f"\nThe model of round {evidence.round}, on {pooled_sets(evidence)}:")
-        _print(intervals_table(evidence.intervals, ["federated"]), pooled_notes(evidence))
+        _print(
+            intervals_table(evidence.intervals, ["federated"]),
+            [*filter(None, [selection_note(evidence)]), *choice_notes(evidence), *pooled_notes(evidence)],
+        )
     elif not baseline:
         console.print_text(f"note: {printable(pooled_notes(evidence)[0])}")
     if baseline and baseline.units:
@@ -204,10 +271,14 @@ def print_evidence(evidence: Evidence) -> None:
         _print(comparison_table(baseline.metrics, num_sites=num_sites(evidence)), baseline_notes(baseline))
     elif baseline:
         console.print_text(f"note: {printable(baseline_notes(baseline)[0])}")
+    if evidence.external:
+        console.print_text("\nThe same model at the external sites, which have not trained:")
+        _print(external_table(evidence), external_notes(evidence))
 
 
-def _print(table: Table, notes: Sequence[str]) -> None:
-    console.print_table(table.columns, table.rows)
+def _print(table: Table | None, notes: Sequence[str]) -> None:
+    if table:
+        console.print_table(table.columns, table.rows)
     for note in notes:
         console.print_text(f"note: {printable(note)}")
 
@@ -218,6 +289,18 @@ def intervals_csv(evidence: Evidence) -> str:
     keys = [key for key in _ESTIMATE_KEYS if key != "p_value"]
     rows = ([name, *(getattr(model[name], key) for key in keys)] for name in ordered(model))
     return table_csv(["metric", *keys], rows, is_exact=True)
+
+
+def external_csv(evidence: Evidence) -> str:
+    """Return one row for each metric of each external site."""
+    keys = [key for key in _ESTIMATE_KEYS if key != "p_value"]
+    rows = (
+        [site, result.rows, name, *(getattr(model[name], key) for key in keys)]
+        for site, result in (evidence.external or {}).items()
+        for model in result.intervals.models
+        for name in ordered(model)
+    )
+    return table_csv(["site", "rows", "metric", *keys], rows, is_exact=True)
 
 
 def baseline_csv(baseline: Baseline) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config.run_kinds import is_masked
+from fl.config.run_kinds import external_sites, is_masked
 from fl.data.holdout import holdout_of
 from fl.journal.state import RunState
 from fl.report.facts.missing_sites import query_result
@@ -59,6 +59,12 @@ def _of_evidence(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
         if config.get("baseline") is not None:
             yield "local baselines"
         return
+    if state.threshold and state.threshold.cause:
+        yield "the threshold"
+    if evidence.is_test and not evidence.intervals.models:
+        yield "the final test"
+    if sites := [site for site in external_sites(config) if not (site in state.external and state.external[site].rows)]:
+        yield f"the external validation at {names(sites, MAX_NAMED_SITES)}"
     baseline = evidence.baseline
     if not config.get("privacy"):  # which sends no sums
         if evidence.intervals.cause:

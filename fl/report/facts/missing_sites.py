@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.causes import Cause
 from fl.config import share_or_count
-from fl.config.run_kinds import kind_of
+from fl.config.run_kinds import external_sites, kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
 from fl.journal.state import RunState
@@ -49,6 +49,8 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
         waiting = {site for site, wait in state.waits.items() if wait.cause is not Cause.DECIDED}
         for site in set(named or expected_sites.load(journal)).difference(found.selected, waiting):
             missing.setdefault(site, Absence(1, "site_lost", OFFLINE, Cause.OFFLINE))
+    for site in external_sites(run_file):
+        missing.pop(site, None)
     entry = state.rounds.get(state.committed_rounds + 1)
     if entry and entry.current and not state.ended:
         working = set(entry.current.cohort).difference(entry.failed)

@@ -1,4 +1,4 @@
-"""The settings that ``[baseline]``, ``evaluation.intervals`` and ``evaluation.patience`` need, or conflict with."""
+"""The settings that the steps after the last round, and ``evaluation.patience``, need or conflict with."""
 
 from __future__ import annotations
 
@@ -7,20 +7,39 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fl.errors import ConfigError
-from fl.runfile.sections import JournalConfig
+from fl.metrics import decisions, pooled
+from fl.runfile.sections import EvaluationConfig, JournalConfig
+
+_STUDY_KEYS = ("final_test", "threshold_for", "external_sites")
+
+
+def evaluation_for(config: Mapping[str, Any]) -> EvaluationConfig:
+    """Return a run's ``[evaluation]`` with the keys that others imply, given the fields of a ``RunConfig``."""
+    evaluation: EvaluationConfig = config["evaluation"]
+    if config["measure"]:
+        return dataclasses.replace(evaluation, threshold_for=None, external_sites=None)
+    if evaluation.final_test is None and config["holdout"] and config["holdout"].validation:
+        evaluation = dataclasses.replace(evaluation, final_test=True)
+    if evaluation.intervals is None and any(getattr(evaluation, key) for key in _STUDY_KEYS):
+        evaluation = dataclasses.replace(evaluation, intervals=True)
+    if evaluation.threshold_for and evaluation.metrics:  # the rounds have no threshold yet
+        metrics = tuple(name for name in evaluation.metrics if name not in decisions.METRICS)
+        evaluation = dataclasses.replace(evaluation, metrics=metrics)
+    return evaluation
 
 
 def journal_for(config: Mapping[str, Any]) -> JournalConfig:
-    """Return a run's ``[journal]``, given the fields of a ``RunConfig``. Early stopping keeps the best model."""
+    """Return a run's ``[journal]``, given the fields of a ``RunConfig``. A run that chooses a round keeps it."""
     journal: JournalConfig = config["journal"]
-    if config["evaluation"].patience and journal.keep_best is None and _evaluates_rounds(config):
+    chooses_round = config["evaluation"].patience or config["evaluation"].final_test
+    if chooses_round and journal.keep_best is None and _evaluates_rounds(config):
         return dataclasses.replace(journal, keep_best=True)
     return journal
 
 
 def check(config: Mapping[str, Any]) -> None:
     """Raise a ``ConfigError`` for the first conflict."""
-    for key, problem, hint in _conflicts(config):
+    for key, problem, hint in (*_study_conflicts(config), *_conflicts(config)):
         raise ConfigError(problem, hint=hint, code="conflict", key=key)
 
 
@@ -33,6 +52,35 @@ def _evaluates_rounds(config: Mapping[str, Any]) -> bool:
     privacy = config["privacy"]
     sites_evaluate = privacy.protects != "site" if privacy else evaluation.sites_every
     return bool(evaluation.centre_every or (sites_evaluate and _has_test_set(config)))
+
+
+def _study_conflicts(config: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
+    """Yield the conflicts of a final test, a threshold and external sites, as ``_conflicts`` does."""
+    evaluation = config["evaluation"]
+    if measure := config["measure"]:
+        if measure.on and config["privacy"]:
+            yield "measure.on", "measure.on needs exact sums, which [privacy] does not allow", "leave one of them out"
+        if measure.on == "test" and not evaluation.final_test:
+            yield "measure.on", "the model's run has no final test", "evaluate without it"
+        if measure.on == "external" and (config["secagg"] or not config["round"].sites):
+            yield "measure.on", "external sites must be named, and answer without masks", "use fl model evaluate"
+        return
+    for name in (name for name in _STUDY_KEYS if getattr(evaluation, name)):
+        key = f"evaluation.{name}"
+        remedy = f"set {key} = false" if name == "final_test" else f"leave {key} out"
+        for table in (table for table in ("privacy", "personalisation", "analysis") if config[table]):
+            yield key, f"{key} cannot be combined with [{table}]", remedy
+        if evaluation.intervals is False:
+            yield "evaluation.intervals", f"{key} includes intervals, but evaluation.intervals is false", "leave it out"
+    if evaluation.threshold_for:
+        key = "evaluation.threshold_for"
+        if ":" not in config["task"]["name"] and not pooled.may_have_two_classes(config["task"]):
+            yield key, f"{key} is set, but {decisions.TWO_CLASSES}", "leave it out"
+        if evaluation.best_by in decisions.METRICS:
+            problem = f"evaluation.best_by is {evaluation.best_by}, but the threshold is chosen after the round"
+            yield "evaluation.best_by", problem, 'choose the round by "auroc" or "loss"'
+    if (trained := config["round"].sites) and set(trained) <= set(evaluation.external_sites or ()):
+        yield "round.sites", "all of round.sites are in evaluation.external_sites", "name the sites that train"
 
 
 def _conflicts(config: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:

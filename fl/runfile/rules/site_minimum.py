@@ -26,7 +26,7 @@ def check_listed(config: RunConfig) -> None:
 
     The centre also stores the sites with a run's labels and dataset there, and no other site can join later.
     """
-    num_listed = len(set(config.round.sites))
+    num_listed = len(set(config.round.sites).difference(config.evaluation.external_sites or ()))
     if not num_listed:
         return
     fix = "select more sites with round.sites, the labels or the dataset"

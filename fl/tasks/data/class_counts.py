@@ -30,8 +30,9 @@ def count_classes(task: DataSource, site: Site) -> tuple[int, dict[str, float]]:
     Raises:
         TaskError: If the data is missing or invalid, or its targets are not classes.
     """
-    dataset = loaders.read(task, site)
-    num_examples = batches.count(dataset, f"site {site.id}", "training")
+    part = "evaluation" if site._only_tests else "training"
+    dataset = loaders.read(task, site, part)
+    num_examples = batches.count(dataset, f"site {site.id}", part)
     counts = count(task, dataset)
     sums = {class_sum_name(label): float(number) for label, number in enumerate(counts)}
     return num_examples, {OUTPUTS: float(len(counts) * num_examples), **sums}

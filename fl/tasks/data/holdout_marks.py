@@ -120,7 +120,8 @@ def require_applied(task: DataSource, site: Site) -> Iterator[None]:
         TaskError: If the task chooses its evaluation set without ``divide``.
     """
     holdout, applied = holdout_of(site.split), list[bool]()
-    if holdout.is_default or type(task) in _verified:
+    is_external = site.is_final_test and site._only_tests  # a task with sets of its own then returns its test set
+    if holdout.is_default or is_external or type(task) in _verified:
         yield
         return
     token = applied_marks.set(applied)

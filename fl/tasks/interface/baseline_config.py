@@ -15,7 +15,8 @@ class BaselineSection:
     """The ``[baseline]`` table: after the last round, each site trains alone from the initial model."""
 
     rounds: Annotated[int | None, Range(at_least=1, at_most=100_000)] = None
-    """Rounds of local training. Unset: as many as the federation has trained."""
+    """Rounds of local training. Unset: as many as the federation has trained or, if validation chooses the round, at
+    most ``run.rounds``."""
 
     epochs: PositiveInt | None = None
     """Epochs per round. Unset: ``training.epochs``."""

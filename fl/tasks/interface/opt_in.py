@@ -132,11 +132,11 @@ def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tupl
     ratios = {}
     for name, value in returned.items():
         try:
-            if name == example_parts.PATIENTS and isinstance(value, tuple):  # never a ratio, which would leave the site
+            if name in example_parts.GROUP_KEYS and isinstance(value, tuple):  # as a ratio, it would leave the site
                 if len(value) != num_examples:
                     raise ValueError("not one patient for each example")
                 _collect_patients(list(value))
-            elif name == example_parts.PATIENTS and _has_one_for_each(value, num_examples):
+            elif name in example_parts.GROUP_KEYS and _has_one_for_each(value, num_examples):
                 _collect_patients(value)
             else:
                 ratios[str(name)] = _as_ratio(str(name), value, num_examples)

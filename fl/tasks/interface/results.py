@@ -81,3 +81,6 @@ class EvaluationResult:
 
     sums: dict[str, float] = dataclasses.field(default_factory=dict, kw_only=True)
     """The sums from which ``evaluation.metrics`` are computed; see ``fl.metrics.pooled``."""
+
+    has_own_scores: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether a script has returned scores of any scale, and not logits or probabilities."""

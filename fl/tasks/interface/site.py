@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
+from fl.data.holdout import holdout_of, parse_split
 from fl.errors import TaskError
 from fl.system.files import convert_paths
 from fl.tasks.interface import site_hooks
@@ -66,6 +67,10 @@ class Site:
     work_dir: Path | None = dataclasses.field(default=None, compare=False, repr=False, kw_only=True)
     """With ``code.work_directory``: a directory whose files last for the run. It is not rolled back on a resume."""
 
+    is_final_test: bool = dataclasses.field(default=False, repr=False, kw_only=True)
+    """Whether the evaluation set is wanted for the run's final test, and not for validation. A task that reads its
+    sets itself then returns its test set from ``evaluation_data``, and that set's ``patients``."""
+
     _training: TrainingConfig | None = dataclasses.field(default=None, compare=False, repr=False, kw_only=True)
     """The run file's ``[training]``, without a round's changes."""
 
@@ -77,6 +82,17 @@ class Site:
 
     def __post_init__(self) -> None:
         convert_paths(self, "data_dir")
+
+    @property
+    def _only_tests(self) -> bool:
+        """Whether the site is external, so that all its examples are the test set."""
+        return holdout_of(self.split).fraction == 1
+
+    def _for_final_test(self) -> Site:
+        """Return the site whose evaluation set is its test set."""
+        method, holdout = parse_split(self.split)
+        split = holdout.final_test().as_split(method)
+        return dataclasses.replace(self, split=split, is_final_test=True)
 
     def id_column(self, group: str | None) -> str | None:
         """Return the column that groups the rows: the run file's ``task.group``, or else the owner's ID column."""

@@ -16,6 +16,7 @@ import numpy as np
 from fl import seeding
 from fl.arrays import F32, Arrays
 from fl.errors import TaskError
+from fl.metrics import selection
 from fl.system.files.file_errors import writing
 from fl.tasks.base import Site, Task
 from fl.tasks.data import class_counts
@@ -42,12 +43,27 @@ class Progress:
     values: Mapping[str, Mapping[str, Any]]
     """The task's state."""
     num_examples: int = 0
+    history: tuple[float, ...] = ()
+    """The values of the evaluations so far, for ``fl.metrics.selection``."""
+    best_round: int = 0
+    best_arrays: Arrays | None = None
+    """The model with the best of them, if any is finite."""
+
+    def with_value(self, value: float) -> Progress:
+        """Add the evaluation of this round's model."""
+        history = (*self.history, value)
+        if selection.best_index(history) != len(self.history):
+            return dataclasses.replace(self, history=history)
+        return dataclasses.replace(self, history=history, best_round=self.round, best_arrays=self.arrays)
 
     def save(self, state: SiteState, key: bytes) -> None:
         """Store the progress. ``key`` identifies the initial model and the settings."""
         arrays = {f"model/{name}": array for name, array in self.arrays.items()}
         for name, value in self.values.items():
             arrays |= {f"state/{name}/{part}": array for part, array in value.items()}
+        if self.history:
+            arrays |= {f"best/{name}": array for name, array in (self.best_arrays or {}).items()}
+            arrays |= {"history": np.array(self.history), "best_round": np.array([self.best_round])}
         counts = np.array([self.round, self.num_examples])
         state.adopt_result(PROGRESS, {**arrays, "counts": counts, "key": np.frombuffer(key, np.uint8)})
 
@@ -57,17 +73,21 @@ class Progress:
         stored = state.view_result(PROGRESS)
         if not stored or stored["key"].tobytes() != key:
             return None
-        arrays: dict[str, F32] = {}
+        models: dict[str, dict[str, F32]] = {"model": {}, "best": {}}
         values: dict[str, dict[str, Any]] = {}
         for path, array in stored.items():
             kind, _, name = path.partition("/")
-            if kind == "model":
-                arrays[name] = array.copy()  # aligned, unlike the file's
+            if kind in models:
+                models[kind][name] = array.copy()  # aligned, unlike the file's
             elif kind == "state":
                 name, _, part = name.partition("/")
                 values.setdefault(name, {})[part] = array
         number, num_examples = stored["counts"].tolist()
-        return cls(round=number, arrays=arrays, values=values, num_examples=num_examples)
+        progress = cls(round=number, arrays=models["model"], values=values, num_examples=num_examples)
+        if "history" not in stored:
+            return progress
+        history, best_round = tuple(stored["history"].tolist()), int(stored["best_round"][0])
+        return dataclasses.replace(progress, history=history, best_round=best_round, best_arrays=models["best"] or None)
 
 
 def alone(site: Site, training: TrainingConfig, num_rounds: int, progress: Progress) -> Site:
@@ -103,4 +123,5 @@ def train_round(
     arrays = {name: progress.arrays[name] + update for name, update in result.update.items()}
     if not all(np.isfinite(array).all() for array in arrays.values()):
         raise TaskError(DIVERGED, hint="lower baseline.learning_rate")
-    return Progress(round=number, arrays=arrays, values=site.state.next_values(), num_examples=result.num_examples)
+    values = site.state.next_values()
+    return dataclasses.replace(progress, round=number, arrays=arrays, values=values, num_examples=result.num_examples)

@@ -79,6 +79,7 @@ def settings_of(training: TrainingConfig, site: Site, *, number: int = 0, seed: 
         "round": number,
         "seed": seed % 2**31,
         "rounds": num_rounds,
+        "only_tests": site._only_tests,
         "total_epochs": num_rounds * training.epochs,
     }
 

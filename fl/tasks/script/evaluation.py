@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.errors import FaultError, TaskError
-from fl.metrics import example_parts, pooled, ranking
+from fl.metrics import decisions, example_parts, pooled, ranking
 from fl.tasks.interface import opt_in
 from fl.tasks.interface.results import EvaluationResult
 from fl.tasks.script.messages import Array, Message, malformed
@@ -101,7 +101,9 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     for name in names:
         if name not in (*classification, *regression) and f"{name}/above" not in sums:
             raise _lacks_input(name, f'"{name}": (numerator, denominator)')
-    return EvaluationResult(num_examples, means | pooled.values(names, sums) | own_ranking, sums=sums)
+    return EvaluationResult(
+        num_examples, means | pooled.values(names, sums) | own_ranking, sums=sums, has_own_scores="scores" in arrays
+    )
 
 
 def num_classes(message: Message) -> int:
@@ -120,9 +122,10 @@ def _has_classes(arrays: Mapping[str, Array]) -> bool:
 
 def _check_ranking(names: Sequence[str]) -> None:
     """Refuse the metrics that need a threshold or a probability, which scores of any scale do not have."""
-    if other := next((name for name in names if name not in pooled.RANKING_METRICS), None):
+    allowed = {*pooled.RANKING_METRICS, *(pooled.NEED_COUNTS if decisions.has_threshold() else ())}
+    if other := next((name for name in names if name not in allowed), None):
         problem = f"evaluation.metrics has {other}, but the script's scores give only auroc and auprc"
-        hint = 'return "logits" instead, such as the scores minus their threshold'
+        hint = 'leave it out and set evaluation.threshold_for, or return "logits", such as the scores minus a threshold'
         raise FaultError(problem, hint=hint, public=True, key="evaluation.metrics")
 
 

@@ -52,6 +52,7 @@ class Description:
     trained: tuple[str, ...]
     has_keep: bool
     has_evaluate: bool
+    has_test: bool
     is_library: bool
     """Whether it calls ``fit``, whose evaluations need no state."""
     optional: frozenset[str]
@@ -67,9 +68,8 @@ class Description:
         if not (shapes and all(map(is_shape, shapes.values()))):
             raise malformed()
         examples = message.field("examples", int)
-        if not 1 <= examples <= MAX_WEIGHT:
-            problem = f"the script's number of examples is not from 1 to {MAX_WEIGHT:,}"
-            raise TaskError(problem, hint="check that it finds the site's data", public=True)
+        if not 0 <= examples <= MAX_WEIGHT:
+            raise invalid_count()
         listed = set(map(str, buffers))
         fixed = listed | set(map(str, message.field("frozen", list)))
         return cls(
@@ -79,10 +79,18 @@ class Description:
             trained=tuple(name for name in shapes if name not in fixed),
             has_keep=message.field("has_keep", bool),
             has_evaluate=message.field("has_evaluate", bool),
+            has_test=message.field("has_test", bool),
             is_library=bool(message.header.get("is_library")),
             optional=frozenset(map(str, message.field("optional", list) if "optional" in message.header else ())),
             problem=fedfleet_script.PROBLEMS.get(str(message.header.get("problem"))),
         )
+
+
+def invalid_count() -> TaskError:
+    """Return the error for a number of examples with which a site cannot train."""
+    problem = f"the script's number of examples is not from 1 to {MAX_WEIGHT:,}"
+    hint = "check that it finds the site's data; name a site that only tests in evaluation.external_sites"
+    return TaskError(problem, hint=hint, public=True)
 
 
 class StartAgainError(Exception):

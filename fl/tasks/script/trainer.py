@@ -21,7 +21,7 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.script import command, evaluation, gpu, loaded_script, orders, states
 from fl.tasks.script.messages import Message, malformed
 from fl.tasks.script.pooled_calls import Progress
-from fl.tasks.script.process import Description, ScriptProcess, StartAgainError
+from fl.tasks.script.process import Description, ScriptProcess, StartAgainError, invalid_count
 
 TRAINED = ".fedfleet-trained"
 """Marks a directory in which the script may have saved a trained model."""
@@ -34,6 +34,7 @@ CONVERGED = (
 )
 CHANGED_COUNTER = "the script's training changes an integer or Boolean buffer, which the run's model would lack"
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
+NO_TEST = "the script has no test, so the final figures omit this site; pass test= to rounds"
 
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
 _BATCH_STATISTICS = ("running_mean", "moving_mean")
@@ -77,11 +78,12 @@ class ScriptTrainer(Trainer):
 
     def stated_classes(self, site: Site, training: TrainingConfig) -> int:
         with self._script(site) as script:
-            if not script.description.has_evaluate:
+            if not (script.description.has_evaluate or script.description.has_test):
                 return 0
+            is_test = not script.description.has_evaluate
             shapes = script.description.shapes
             own_model = orders.weights_of(script.ask(Message({"kind": "weights"}))[0], shapes)
-        header = {"kind": "evaluate", "settings": command.settings_of(training, site)}
+        header = {"kind": "evaluate", "settings": command.settings_of(training, site), "is_test": is_test}
         result = self._with_script(site, lambda script, _: orders.evaluate(script, header, own_model, {}))
         return evaluation.num_classes(result)
 
@@ -175,13 +177,16 @@ class ScriptTrainer(Trainer):
         }
 
         def ask(script: ScriptProcess, _: object) -> Message | None:
-            if not script.description.has_evaluate:
+            description = script.description
+            is_test = site.is_final_test and (description.has_test or not site._only_tests)
+            if not (description.has_test if is_test else description.has_evaluate):
                 return None
-            return orders.evaluate(script, header, arrays, states.read(site))
+            return orders.evaluate(script, {**header, "is_test": is_test}, arrays, states.read(site))
 
         result = self._with_script(site, ask)
         if result is None:
-            data_warnings.warn(NO_EVALUATION, public=NO_EVALUATION)
+            warning = NO_TEST if site.is_final_test else NO_EVALUATION
+            data_warnings.warn(warning, public=warning)
             return EvaluationResult(0, {})
         gpu.check(training, result)
         return evaluation.result_of(result, training.metrics or ())
@@ -205,6 +210,8 @@ class ScriptTrainer(Trainer):
         place = loaded_script.place_of(self.task.project)
         launch = command.launch_of(self.task.command, self.task.file, place.directory, site, self.task.pooled)
         with place.processes.lending(launch, place, site.data_dir, is_new=is_new, may_pause=may_pause) as script:
+            if not (may_pause or site._only_tests or script.description.examples):
+                raise invalid_count()
             yield script
 
     def _directories(self, site: Site) -> list[Path]:

@@ -28,6 +28,9 @@ DIRECTIONS = "metric_directions"
 
 _READERS = ("train_data", "evaluation_data")
 
+FINAL_TEST = "is_final_test"
+"""Among ``Outline.attributes``: a task reads this attribute of its ``Site``, or a script passes ``test=``."""
+
 _VALIDATION_LOADER = "val_dataloader"
 """With this method, a data module is a second reader."""
 
@@ -164,11 +167,25 @@ def _of_script(files: Mapping[str, bytes]) -> Outline:
         settings.add(str(name.value) if isinstance(name, ast.Constant) else "*")
     metric_names = candidates.in_source(trees)
     return Outline(
-        attributes=frozenset(settings),
+        attributes=frozenset(settings | {FINAL_TEST} if _passes_test(nodes) else settings),
         script_settings=frozenset(settings),
         metric_names=metric_names,
         calls_pooled=script.calls_pooled(files),
     )
+
+
+def _passes_test(nodes: Sequence[ast.AST]) -> bool:
+    """Whether a script calls ``rounds`` or ``fit`` with ``test=``. A library's own ``fit`` is a method."""
+    functions, modules = set(), set()
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom) and node.module == "fedfleet_script":
+            functions |= {it.asname or it.name for it in node.names if it.name in ("rounds", "fit")}
+            functions |= {"rounds", "fit"} if node.names[0].name == "*" else set()
+        elif isinstance(node, ast.Import):
+            modules |= {it.asname or it.name for it in node.names if it.name == "fedfleet_script"}
+    functions |= {f"{module}.{name}" for module in modules for name in ("rounds", "fit")}
+    calls = (node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) in functions)
+    return any(it.arg == "test" and not isinstance(it.value, ast.Constant) for call in calls for it in call.keywords)
 
 
 def _is_reassigned(variable: str, trees: Mapping[str, ast.Module]) -> bool:

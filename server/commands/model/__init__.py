@@ -154,6 +154,11 @@ def evaluate(
             show_default=False,
         ),
     ] = None,
+    test: Annotated[bool, typer.Option("--test", help="Use the sets of the run's final test.")] = False,
+    external: Annotated[
+        str | None,
+        typer.Option(metavar="SITE", help="Test at a site that has not trained: on all its examples, without masks."),
+    ] = None,
 ) -> None:
     """Evaluate a model on the sites' current data."""
     from server.commands import data_client
@@ -161,9 +166,18 @@ def evaluate(
 
     references = [reference, beside] if beside else [reference]
     chosen, scope = data_client.parse_sites(sites), model_client.Scope(project, dataset, purpose)
+    if external and (test or beside or chosen or secagg):
+        hint = "leave out --test, --against, --sites and --secagg"
+        raise ConfigError("--external tests one model at one site, without masks", hint=hint)
     with centre.client() as client:
         models, found = model_client.evaluate(
-            client, references, sites=chosen, secagg=secagg, scope=scope, intervals=intervals
+            client,
+            references,
+            sites=[external] if external else chosen,
+            secagg=secagg,
+            scope=scope,
+            intervals=intervals,
+            on="external" if external else "test" if test else None,
         )
     print_result(found, lambda: model_client.show(models, found), as_json=as_json)
 

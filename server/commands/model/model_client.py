@@ -35,10 +35,11 @@ def evaluate(
     secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
     intervals: bool | None = None,
+    on: Literal["test", "external"] | None = None,
 ) -> tuple[list[ModelRow], dict[str, Any]]:
     """Evaluate models on the same site data, and return the models and the result.
 
-    ``intervals`` asks for confidence intervals; by default if the first model's run did.
+    ``intervals`` asks for confidence intervals; by default if the first model's run did. ``on`` is ``measure.on``.
 
     Raises:
         ConfigError: If the models' tasks read the data differently.
@@ -46,7 +47,7 @@ def evaluate(
     """
     first = find(client, references[0], scope.project)
     models = [first, *(find_baseline(client, reference, first, scope.project) for reference in references[1:])]
-    found = _ask(client, "evaluation", models, sites, secagg, scope, intervals=intervals)
+    found = _ask(client, "evaluation", models, sites, secagg, scope, intervals=intervals, on=on)
     check_has_examples(found)
     for entry in found["models"]:
         entry["margins"] = result.margins(entry)
@@ -163,13 +164,14 @@ def _ask(
     scope: Scope,
     *,
     intervals: bool | None = False,
+    on: Literal["test", "external"] | None = None,
 ) -> dict[str, Any]:
     with_run_files = [trained(client, model) for model in models]
     query = queries.model_query(
-        question, with_run_files, sites=sites or None, secagg=secagg, scope=scope, intervals=intervals
+        question, with_run_files, sites=sites or None, secagg=secagg, scope=scope, intervals=intervals, on=on
     )
     found = data_client.run_query(client, query, project=scope.project)
-    if query.evaluation.intervals:
+    if query.evaluation.intervals and not on:
         selected = [model.label for model in with_run_files if _was_selected(model, query)]
         warnings = [
             f"{label} was selected on these evaluation sets, so its results may be optimistic" for label in selected

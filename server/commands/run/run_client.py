@@ -127,7 +127,7 @@ def _follow(
             "condition": row.condition,
             "reason": row.words,
             "rounds": row.rounds_done,
-            "model": max(run.models, default=None),  # the final model is registered after that of the best round
+            "model": max(run.models, default=None),  # the run's result is registered last
         }
         facts |= {"flower_run": flower_run_id(row), "journal": _journal(row, journals)}
         console.print_json({**facts, **summary.as_dict(), **result})

@@ -62,7 +62,7 @@ class Calls:
         counters: Counts the transferred bytes.
         changed: Called when a command reports a change of the site registry.
         files: Directory for the models and updates that are transferred as files.
-        study_of: Describes a Flower run, or returns ``None`` if that is not possible yet. It may block.
+        study_of: Describes a Flower run to a site, or returns ``None`` if that is not possible yet. It may block.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class Calls:
         counters: Counters,
         changed: Callable[[], None],
         files: Path,
-        study_of: Callable[[int], Study | None] = lambda run_id: Study(),
+        study_of: Callable[[int, str], Study | None] = lambda run_id, site: Study(),
     ) -> None:
         self._study_of = study_of
         self._config, self._superlink, self._nodes = config, superlink, nodes
@@ -109,7 +109,7 @@ class Calls:
         check_signature(status, call.signature)
         return status, body
 
-    async def study(self, call: link.FleetCall) -> str:
+    async def study(self, node: Node, call: link.FleetCall) -> str:
         """Return the description of the run that an accepted ``get-run`` names, as JSON; empty for other calls.
 
         Raises:
@@ -119,7 +119,7 @@ class Calls:
             return ""
         run_id = fleet.parse(call.method, call.body, fleet.METHODS).run_id
         try:
-            study = await store_access.read(self._study_of, run_id)
+            study = await store_access.read(self._study_of, run_id, node.site)
         except StorageError as err:
             log.warning("cannot describe run %d: %s", run_id, err.message)
             study = None

@@ -47,7 +47,7 @@ def first_pass(site, patients, labels, scores, num_sites):
     for number in range(num_sites):
         here = patients % num_sites == number
         arrays = {"logits": scores[here], "labels": labels[here], "above/patients": patients[here]}
-        evaluate = functools.partial(result_of, Message({"metrics": {}}, arrays), ASKED)
+        evaluate = functools.partial(result_of, Message({"metrics": {}, "site_means": []}, arrays), ASKED)
         observations.append(observe(None, site, ASKED, evaluate))
     min_cell = site.access.min_cell
     sums = pooled.add_sums(suppression.suppress_sums(it.result.sums, min_cell, is_masked=True) for it in observations)

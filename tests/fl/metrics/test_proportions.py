@@ -23,7 +23,7 @@ def second_pass(monkeypatch, arrays_of, asked, site, **options):
     def evaluate(*_, **__):
         return result_of(Message({"metrics": {}, "site_means": []}, arrays_of()), asked)
 
-    monkeypatch.setattr(queries, "evaluate_model", evaluate)
+    monkeypatch.setattr(queries.SquaredInfluences, "evaluate", evaluate)
     result = evaluate()
     found = {"metrics": result.metrics, "rows": result.num_examples}
     model = interval_step.Evaluated(file=Path(), result=found, asked=asked, sums=result.sums)

@@ -34,7 +34,7 @@ def test_a_run_stops_when_its_patience_has_run_out_and_keeps_the_best_model(tmp_
     summary = summarise(state, federation.config.to_dict(), federation.journal)
     assert summary.best.round == np.argmin(history) + 1
     assert (federation.journal / summary.best.model).is_file()
-    assert state.evidence.round == state.committed_rounds
+    assert state.evidence.round == summary.best.round < state.committed_rounds
     assert "may be optimistic" in summary.selection_note
     assert "had not improved in 2 evaluations" in summary.methods
 

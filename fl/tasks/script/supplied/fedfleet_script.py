@@ -194,7 +194,7 @@ def setting(name: str, *, alone: Any = None) -> Any:
     """Return a value of the run file's ``[training]``, or ``alone`` if there is no run or the key has no value.
 
     Inside the loop, ``learning_rate`` follows the run's schedule, and ``round`` and ``seed`` are those of the round.
-    ``rounds`` and ``total_epochs`` are the length of the run.
+    ``rounds`` and ``total_epochs`` are the length of the run. ``only_tests`` is true at an external site.
     """
     if not run.settings:
         return alone

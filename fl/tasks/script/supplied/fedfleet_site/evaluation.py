@@ -23,7 +23,7 @@ def encode(returned: Any) -> tuple[dict[str, Any], dict[str, api.Block]]:
     for name, value in returned.items():
         if name in _PER_EXAMPLE_KEYS:
             blocks[name] = _per_example(value)
-        elif name == "patients" and (isinstance(value, (list, tuple)) or getattr(value, "ndim", 0) > 0):
+        elif name in ("groups", "patients") and (isinstance(value, (list, tuple)) or getattr(value, "ndim", 0) > 0):
             blocks[f"above/{name}"] = _per_example(_numbered(value))
         elif _is_sequence(value):
             blocks[f"above/{name}"] = _values(value, name)

@@ -73,6 +73,7 @@ class Session:
             "buffers": models.buffer_names(weights),
             "frozen": models.frozen_names(weights),
             "has_evaluate": evaluate is not None,
+            "has_test": api.run.test is not None,
             **facts,
         }
         if models.has_adapted_layer(weights):
@@ -181,15 +182,16 @@ class Session:
         unlisted: Any = None,
     ) -> None:
         """Measure the model that ``load`` would give, and undo whatever else that changes."""
-        assert self._evaluate
+        function = api.run.test if order.header.get("is_test") else self._evaluate
+        assert function
         large = [it.state if parts.is_optimiser(it) else it for it in steppers if not parts.is_scheduler(it)]
         opaque = {**opaque, **{f"large {index}": value for index, value in enumerate(large)}}
         before = memory.objects_of(self.weights, {"steppers": tuple(steppers), **roots}, opaque, rewinds=True)
-        before.add_unlisted({"unlisted": unlisted}, position.streamed())
+        before.add_unlisted({"unlisted": unlisted and function}, position.streamed())
         with self._built.applied():
             if self.weights.module is not None:
                 self.weights.module.eval()
-            returned = self._evaluate()
+            returned = function()
         models.reshard(self.weights)
         header, blocks = ({}, {}) if self._rank else evaluation.encode(returned)
         arrays = {name: Outgoing.of(block._replace(data=bytes(block.data))) for name, block in blocks.items()}
