@@ -16,8 +16,9 @@ from fl.errors import ConfigError, RunError
 from fl.journal.checkpoint import model_path
 from fl.metrics import operating_point
 from fl.runfile import RunConfig
-from tests.support import evidence, studies
-from tests.support.studies import EXTERNAL, SITES
+from tests.support import evidence
+from tests.support import overfitting_study as studies
+from tests.support.overfitting_study import EXTERNAL, SITES
 
 POPULATION = '[population]\ndata = "sites"\n'
 
