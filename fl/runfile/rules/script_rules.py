@@ -53,12 +53,12 @@ def _conflicts(config: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
         yield "[privacy] with {work}", "that directory carries information between rounds", "leave one of them out"
     if config["personalisation"]:
         yield "[personalisation]", own_steps, use_task
-    if config["strategy"]["name"] in ("fedprox", "scaffold"):
-        yield f"the strategy {config['strategy']['name']}", own_steps, "use fedavg, fedavgm or fedadam"
+    if config["strategy"]["name"] == "scaffold":
+        yield "the strategy scaffold", own_steps, "use fedavg, fedprox, fedavgm or fedadam"
     if config["round"].work == "equal_time":
         yield 'round.work = "equal_time"', own_steps, use_task
-    if training.proximal_mu:
-        yield "training.proximal_mu", own_steps, use_task
+    if privacy and (training.proximal_mu or config["strategy"]["name"] == "fedprox"):
+        yield "FedProx with [privacy]", "a site could not report that it lacks a torch optimiser", use_task
     if training.class_weights:
         yield "training.class_weights", "it computes the loss itself", "pass the weights in task.arguments"
     if config["holdout"] and not config["holdout"].is_default:

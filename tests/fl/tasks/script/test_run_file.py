@@ -57,7 +57,11 @@ def test_an_invalid_command_is_refused(task, words):
         {"privacy": {"epsilon": 3.0, "protects": "site", "mode": "local"}},  # without an initial model
         {"personalisation": {"method": "fedbn"}},
         {"strategy": {"name": "scaffold"}},
-        {"strategy": {"name": "fedprox"}},
+        {
+            "strategy": {"name": "fedprox"},
+            "privacy": {"epsilon": 3.0, "protects": "site", "mode": "local"},
+            "run": {"initial_model": "initial.safetensors"},
+        },
         {"round": {"work": "equal_time"}},
         {"training": {"class_weights": "balanced"}},
         {"holdout": {"folds": 5, "fold": 1}},

@@ -15,7 +15,7 @@ import contextlib
 import sys
 from typing import Any, Callable, Iterator, Mapping, NoReturn
 
-from . import api, generators, memory, position, seeds, upgrade
+from . import api, generators, memory, position, proximal, seeds, upgrade
 from .session import Order, Session, claim_loop
 
 _ABSENT = object()
@@ -224,6 +224,7 @@ class Fit(abc.ABC):
         share = (self.max_steps - self.steps()) * epochs // max(1, self.total_epochs - self._done)
         self._target_steps = self.steps() + max(1, share)
         self._session.start_training(self._order, self._memory)
+        proximal.term.begin(self.weights)
 
     def _is_due(self) -> bool:
         if self._target == self.total_epochs:  # the last round includes whatever the library does at its end
@@ -231,6 +232,7 @@ class Fit(abc.ABC):
         return self.steps() >= self._target_steps if self.max_steps else self.epoch >= self._target_epoch
 
     def _pause(self) -> None:
+        proximal.term.end()
         self._done = self._target
         api.report(**self.training_metrics())
         progress = {"done": self._done, "epoch": self.epoch, "used": self.position.used, "key": self._setup_key.hex()}

@@ -89,7 +89,7 @@ def _copies(optimiser: Any) -> float:
     torch = sys.modules["torch"]
     tensor = torch.nn.Parameter(torch.ones(64, 64, device="cpu"))
     tensor.grad = torch.ones_like(tensor)
-    if not _is_stock(optimiser):
+    if not is_stock(optimiser):
         return 2
     twin = copy.copy(optimiser)
     twin.state = type(optimiser.state)(dict)
@@ -102,7 +102,8 @@ def _copies(optimiser: Any) -> float:
     return float(round(stored / tensor.numel(), 2))
 
 
-def _is_stock(optimiser: Any) -> bool:
+def is_stock(optimiser: Any) -> bool:
+    """Whether an optimiser is one of torch's own."""
     return bool(type(optimiser).__module__.startswith("torch.optim."))
 
 
@@ -110,7 +111,7 @@ def needs_trial(candidate: Any) -> bool:
     """Whether an object takes steps in a way that is not known to leave written weights alone."""
     if parts.is_module(candidate) or isinstance(candidate, type) or not hasattr(type(candidate), "step"):
         return False
-    if _is_stock(candidate) or "accelerate" in api.packages_of(candidate):  # which wraps another one
+    if is_stock(candidate) or "accelerate" in api.packages_of(candidate):  # which wraps another one
         return False
     if hasattr(type(candidate), "unscale_"):  # a gradient scaler, whose step is that of an optimiser
         return False
@@ -132,7 +133,7 @@ def try_for_copy(optimiser: Any, weights: Any) -> None:
         optimiser.step()
 
     def sums() -> list[float]:
-        return [float(_local(tensor).sum(dtype=torch.float64)) for tensor in tensors]
+        return [float(local_part(tensor).sum(dtype=torch.float64)) for tensor in tensors]
 
     try:
         for group in getattr(optimiser, "param_groups", ()):
@@ -141,7 +142,7 @@ def try_for_copy(optimiser: Any, weights: Any) -> None:
             optimiser.train()
         step()
         before = sums()
-        for local in (_local(tensor) for tensor in tensors if _local(tensor).numel()):
+        for local in (local_part(tensor) for tensor in tensors if local_part(tensor).numel()):
             local.add_(0.1 * float(local.abs().max()) or 0.01)  # small, because an optimiser may clamp the weights
         written = sums()
         for _ in range(_TRIAL_STEPS):
@@ -152,7 +153,8 @@ def try_for_copy(optimiser: Any, weights: Any) -> None:
         raise api.UsageError("optimiser_copy")
 
 
-def _local(tensor: Any) -> Any:
+def local_part(tensor: Any) -> Any:
+    """Return this rank's shard of a tensor, or all of it."""
     return tensor.detach().to_local() if api.is_sharded(tensor) else tensor.detach()
 
 
@@ -215,7 +217,7 @@ class Steps:
             return
         dtype = min(originals, key=lambda tensor: tensor.element_size()).dtype
         own, expected = (
-            sum(float(_local(tensor).to(dtype).double().add(0.5).square().sum()) for tensor in tensors)
+            sum(float(local_part(tensor).to(dtype).double().add(0.5).square().sum()) for tensor in tensors)
             for tensors in (tensors_of(optimiser), originals)
         )
         if abs(own - expected) > 1e-7 * expected:

@@ -10,7 +10,7 @@ import types
 import weakref
 from typing import Any, Callable, Iterable, Iterator, Mapping
 
-from . import api, followers, memory, optimisers, parts, position, trial, upgrade, variables
+from . import api, followers, memory, optimisers, parts, position, proximal, trial, upgrade, variables
 from .session import Order, Session, claim_loop
 
 
@@ -160,10 +160,12 @@ class _Loop:
             )
             blank = followers.blank_names(session.weights)
             session.start_training(order, self._memory, self._candidates)
+            proximal.term.begin(session.weights)
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
             epochs = range(first, first + order.header["settings"]["epochs"])
             yield from self._epochs_of(order, epochs)
+            proximal.term.end()
             self._find_copies(blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
