@@ -19,7 +19,7 @@ _MAX_CLASSES = 20
 _MAX_FRAMES = 200
 _FAULTS = (
     *("devices", "few_steps", "layer_copy", "model_copy", "optimiser_copy"),
-    *("records", "resized", "sharded", "stopping", "unlisted"),
+    *("proximal", "records", "resized", "sharded", "stopping", "unlisted"),
     *("pooled_late", "pooled_other"),
 )
 """They end the run, because they would exclude the site from every round."""

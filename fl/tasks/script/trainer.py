@@ -48,7 +48,7 @@ _T = TypeVar("_T")
 class ScriptTrainer(Trainer):
     """Trains and evaluates through ``fedfleet_script.rounds``."""
 
-    features = frozenset({Feature.POOLED_METRICS, Feature.SITE_PRIVACY})
+    features = frozenset({Feature.POOLED_METRICS, Feature.PROXIMAL_TERM, Feature.SITE_PRIVACY})
     task: command.LocatedScript
 
     def obstacle(self, feature: Feature) -> Obstacle | None:

@@ -64,6 +64,7 @@ PROBLEMS = {
     "and resume with --reset-missing-state",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
     "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",
+    "proximal": "FedProx needs an optimiser of torch 2 that steps all of the model's trained tensors; use fedavg",
     "empty": "the training data has no batch left; pass a loader or a dataset that can be read again",
     "evaluate": 'evaluate must return a dictionary, such as {"loss": loss, "examples": len(dataset)}',
     "metric": "a metric is neither a number nor a pair of sums; return each number under a name of its own",
