@@ -54,6 +54,8 @@ class StudySummary:
     mapping: Mapping[str, Any] | None = None
     min_cell: int | None = None
     row_rule: str | None = None
+    only_tests: str | None = None
+    """The one model that an external site tests, in the centre's words."""
     held_by: tuple[str, ...] = ()
     """The rejected or revoked studies because of which this one needs an approval."""
     unconfirmed: tuple[str, ...] = ()
@@ -138,8 +140,6 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
     protection = MinimumProtection.decode(scope.protection).describe() if not is_app else None
     if protection and reveals_site(entry):
         protection += f"; {BY_SITE}"
-    if protection and scope.only_tests:
-        protection += f"; the site does not train, and an approval covers the test of one model: {scope.only_tests}"
     return StudySummary(
         id=entry.id,
         digest=scope.digest,
@@ -158,6 +158,7 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         app=scope.app,
         settings=scope.settings,
         holdout=scope.holdout,
+        only_tests=scope.only_tests,
         mapping=scope.mapping,
         min_cell=None if scope.mapping is None else scope.min_cell or DEFAULT_MIN_CELL,
         row_rule=None if is_app else _describe_row_rule(entry),

@@ -54,6 +54,9 @@ def _statements(summary: StudySummary) -> Iterator[Statement]:
         )
         return
     tables = tables_of(summary.settings)
+    if summary.only_tests:
+        yield Statement("The site measures how well one finished model predicts its records.")
+        return
     if not kinds_in(summary.settings):
         yield Statement(_ANY_USE)
     for table in tables[:MAX_PARTS]:

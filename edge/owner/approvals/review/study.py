@@ -24,6 +24,10 @@ _TRAINING = (
     "Training sends changes to the model in every round, with numbers of examples and measures of accuracy. Without "
     "differential privacy, a model can reveal records that it was trained on."
 )
+_ONLY_TESTS = (
+    "This site does not train. It tests one model, {}, on all its records, and the centre reads its own measures and "
+    "histograms of scores. An approval covers only the first model that the site is sent."
+)
 _INTERVALS = (
     "For confidence intervals, the site also sends its number of patients, and sums of squares over them that show how "
     "much each measure varies. All sites receive the pooled counts and means of the evaluation for that."
@@ -119,10 +123,12 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = (), *, evidence:
         sentences = ["The data files stay here. Every study of this kind discloses the following."]
         # For an exact curve, ``inherent`` says the same and more.
         sentences += [ANALYSES[kind].sends for kind in kinds if not (inherent and kind == KaplanMeier.kind)]
-        if not kinds:
+        if not (kinds or summary.only_tests):
             sentences.append(_TRAINING)
     else:
         sentences = ["Whatever the code sends, which could include whole records."]
+    if summary.only_tests:
+        sentences.append(_ONLY_TESTS.format(quote(summary.only_tests)))
     statements = [Statement(sentence) for sentence in (*sentences, *inherent, *evidence)]
     return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
 
