@@ -153,7 +153,7 @@ def _answer(
         files = [Path(file) for file in section.models]
         if is_script(config.task["name"]):  # it cannot count its classes without the model's pooled values
             analytics.prepare_model(files[0])
-        classes = analytics.count_classes(credentials) if config.evaluation.intervals else 0
+        classes = 0 if config.privacy else analytics.count_classes(credentials)
         analytics.compare(files, section.metrics, answers, classes=classes)
         models = analytics.correct_aurocs(answers.sites)
         obstacles = analytics.comparability(files, models)
@@ -452,7 +452,7 @@ class Analytics:
             try:
                 class_counts.count(self._exchange, self._config, credentials)
             except TooFewSitesError as err:
-                self._exchange.warn(f"the metrics of classes have no intervals: {err.message}")
+                self._exchange.warn(f"the metrics of classes are left out: {err.message}")
         return len(state.classes.counts) if state.classes else 0
 
     def _estimate_intervals(self, sites: Sequence[str], *, is_paired: bool) -> Intervals:

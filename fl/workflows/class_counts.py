@@ -53,7 +53,8 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     operation = CountClasses(only_number=not is_balanced)
     is_of_script = is_script(config.task["name"])
     names = metric_parts.with_tally(pooled.CLASS_SUMS) if is_balanced and not is_of_script else pooled.CLASS_SUMS
-    needed = exchange.minimum if exchange.journal.state.committed_rounds else None  # a run may finish with fewer sites
+    # A run may finish with fewer sites than a round needs.
+    needed = exchange.minimum if exchange.journal.state.committed_rounds or config.measure else None
 
     def attempt(sites: Sequence[str]) -> MetricSum:
         return aggregator.sum_metrics(operation, sites, label="classes", names=names, attempt=next(attempts))
