@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +19,8 @@ from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
 from fl.metrics import operating_point
 from fl.privacy.guarantee import Guarantee
-from fl.projects.script import is_script
+from fl.projects import plugins
+from fl.projects.script import file_of, is_script
 from fl.runfile import RunConfig
 from fl.runfile import options as task_options
 from fl.runfile.raw_tables import respelled
@@ -34,6 +35,8 @@ from fl.workflows import standardisation
 
 if TYPE_CHECKING:
     from fl.tasks.export.export_file import Exported
+    from fl.tasks.export.saved_files import Saved
+    from fl.tasks.script.export import Job
 
 
 _WITH_MODEL = sorted(name for name, spec in ANALYSES.items() if spec.has_model)
@@ -49,11 +52,13 @@ class ExportOptions:
         code: The directory with the module of a custom task. Without it no custom code is imported.
         base: For the task ``text``: the folder of the base model, if it is not where the run file says.
         task_file: For a Flower app's model: a TOML file whose ``[task]`` builds the same network.
+        data: For a script: one or two directories with sample data, laid out like a site's.
     """
 
     code: Path | None = None
     base: Path | None = None
     task_file: Path | None = None
+    data: tuple[Path, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +78,11 @@ class TrainedModel:
     epsilon: float | None
     lineage: Mapping[str, Any]
     guarantee: Guarantee | None = None
+
+    @property
+    def is_script(self) -> bool:
+        """Whether a script has trained it, so that only the script can export it."""
+        return is_script((self.config or {}).get("task", {}).get("name"))
 
 
 def from_journal(directory: Path) -> TrainedModel:
@@ -111,12 +121,10 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
     Raises:
         InputError: If the model cannot be exported; ``out`` is then unchanged.
     """
-    check_exists(options.code, options.base, options.task_file, out.parent)
-    table, search_path = _task_table(trained, options)
-    if options.base:
-        if "base" not in table:
-            raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
-        table["base"] = str(options.base.resolve())
+    table, search_path = _checked_table(trained, out, options)
+    if trained.is_script:
+        script = registry.create(table["name"], task_options(table), search_path=search_path)
+        return export_task(trained, script, out, data=options.data)
     table = with_local_base(table, trained.path)
     if search_path and "code" in (trained.config or {}):
         trained = dataclasses.replace(trained, path=trained.path.absolute())
@@ -126,16 +134,76 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
         return export_task(trained, task, out, name=table["name"])
 
 
+def save(trained: TrainedModel, out: Path, options: ExportOptions) -> Saved:
+    """Write a script's model in the script's own format, such as a Keras file or a PEFT adapter; errors as above."""
+    from fl.tasks.script.export import save
+
+    table, search_path = _checked_table(trained, out, options)
+    script = registry.create(table["name"], task_options(table), search_path=search_path)
+    with _script_job(trained, script, options.data) as job:
+        return save(job, out)
+
+
+def _checked_table(trained: TrainedModel, out: Path, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:
+    check_exists(options.code, options.base, options.task_file, *options.data, out.parent)
+    table, search_path = _task_table(trained, options)
+    if options.data and not trained.is_script:
+        raise ConfigError("--data is for a script's model; a task is exported without data", hint="leave it out")
+    if options.base:
+        if "base" not in table:
+            raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
+        table["base"] = str(options.base.resolve())
+    return table, search_path
+
+
+@contextlib.contextmanager
+def _script_job(trained: TrainedModel, script: Any, data: Sequence[Path]) -> Iterator[Job]:
+    from fl.tasks.script.export import Job
+
+    config = RunConfig.from_dict({key: table for key, table in (trained.config or {}).items() if key != "simulation"})
+    with ArrayFile(trained.path) as file:
+        overrides = standardisation.of_model(file)
+        yield Job(
+            script=script.with_options(overrides) if overrides else script,
+            files=plugins.module_files(config.task["name"], script.project, code=config.code),
+            training=config.training,
+            num_rounds=config.run.rounds,
+            arrays=file.arrays(),
+            point=operating_point.of_header(file.metadata),
+            data=data,
+        )
+
+
 def in_project(config: Mapping[str, Any], directory: Path | None) -> contextlib.AbstractContextManager[None]:
     """Work in a project's directory, as a site does, so that the task finds its files by relative paths."""
     return contextlib.chdir(directory) if directory and "code" in config else contextlib.nullcontext()
 
 
 def export_task(
-    trained: TrainedModel, task: Task, out: Path, *, name: str = "", example: Any = None, **description: Any
+    trained: TrainedModel,
+    task: Task,
+    out: Path,
+    *,
+    name: str = "",
+    example: Any = None,
+    data: Sequence[Path | str] | Path | str = (),
+    **description: Any,
 ) -> Exported:
-    """Export the model of a task object. ``example`` and ``description`` are for ``ServingModule.from_example``."""
+    """Export the model of a task object.
+
+    ``example`` and ``description`` are for ``ServingModule.from_example``, and ``data`` is a script's sample data.
+    """
     check_exists(out.parent)
+    if trained.is_script:
+        from fl.tasks.script.export import export_onnx
+
+        if example is not None or any(description.values()):
+            raise ConfigError("a script describes its own inputs and classes", hint="return them from its export")
+        if out.suffix.lower() != ".onnx":
+            raise ConfigError(f"{out} does not end in .onnx", hint="fl model export also writes a script's own format")
+        directories = [Path(data)] if isinstance(data, str | Path) else [Path(directory) for directory in data]
+        with _script_job(trained, task, directories) as job:
+            return export_onnx(job, out, lineage=_lineage(trained))
     name = name or (trained.config or {})["task"]["name"]
 
     def describe(model: Any) -> ServingModule:
@@ -181,10 +249,10 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
     if options.task_file:
         raise ConfigError("--task is for the model of a Flower app, but this run has a task", hint="leave it out")
     table = dict(trained.config["task"])
-    if is_script(table["name"]):
+    if trained.is_script and options.code is None:
         raise TaskError(
-            "cannot export this model: a training script has no network that fedfleet can convert",
-            hint="fl model download gives the weights, which load(model, path) puts into the script's model",
+            f"the model's task is the script {file_of(table['name'])}, and exporting it runs it on this computer",
+            hint="if you trust the code, add --code DIR with the directory of its run file",
         )
     if ":" in table["name"] and "analysis" in trained.config:
         raise TaskError(

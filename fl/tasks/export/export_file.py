@@ -148,6 +148,16 @@ def name_inputs_and_outputs(
     _rename(graph, inputs, outputs)
 
 
+def strip(message: Any) -> None:
+    """Remove all comments and metadata, in which the exporter records stack traces with local paths."""
+    for field, value in message.ListFields() if not isinstance(message, onnx.TensorProto) else ():
+        if field.message_type:
+            for child in [value] if hasattr(value, "ListFields") else value:
+                strip(child)
+    for name in set(message.DESCRIPTOR.fields_by_name) & {"doc_string", "metadata_props", "value_info"}:
+        message.ClearField(name)
+
+
 def serialise(
     model: onnx.ModelProto,
     manifest: Manifest,

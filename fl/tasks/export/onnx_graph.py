@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from fl.errors import TaskError
 from fl.predict.schema import TOKEN_INPUTS
-from fl.tasks.export.export_file import OPSET, check_size, name_inputs_and_outputs
+from fl.tasks.export.export_file import OPSET, check_size, name_inputs_and_outputs, strip
 
 
 def arguments(inputs: Mapping[str, npt.NDArray[Any]], *, stack: bool) -> list[Tensor]:
@@ -56,7 +56,7 @@ def trace_module(
     model = _trace_recurrent(module, tensors, dynamic) or _export(module, tensors, dynamic)
     if model.functions:  # prediction refuses them
         model = inliner.inline_local_functions(model)
-    _strip(model)
+    strip(model)
     name_inputs_and_outputs(model.graph, list(inputs), outputs, stack=stack)
     for value in (*model.graph.input, *model.graph.output):
         for axis, dimension in enumerate(value.type.tensor_type.shape.dim):
@@ -154,16 +154,6 @@ def _capture(module: nn.Module, tensors: list[Tensor], shapes: list[dict[int, An
             for leaked in hooks.keys() - earlier_hooks:  # it would turn off the simulator's vectorised engine
                 del hooks[leaked]
     raise torch.onnx.OnnxExporterError from errors[0]
-
-
-def _strip(message: Any) -> None:
-    """Remove all comments and metadata, in which the exporter records stack traces with local paths."""
-    for field, value in message.ListFields() if not isinstance(message, onnx.TensorProto) else ():
-        if field.message_type:
-            for child in [value] if hasattr(value, "ListFields") else value:
-                _strip(child)
-    for name in set(message.DESCRIPTOR.fields_by_name) & {"doc_string", "metadata_props", "value_info"}:
-        message.ClearField(name)
 
 
 @contextlib.contextmanager

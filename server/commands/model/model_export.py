@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,14 +20,20 @@ from server.commands.options import Centre, connected
 
 if TYPE_CHECKING:
     from fl.tasks.export.export_file import Exported
+    from fl.tasks.export.saved_files import Saved
     from fl.workflows.export import ExportOptions, TrainedModel
     from server.client import Client
 
 Code = Annotated[
-    Path | None, typer.Option("--code", metavar="DIR", help="Import the model's custom task from this directory.")
+    Path | None,
+    typer.Option("--code", metavar="DIR", help="Run the model's custom task or script from this directory."),
 ]
 Base = Annotated[
     Path | None, typer.Option("--base", metavar="DIR", help="The pretrained base model. [dim]default: task.base[/]")
+]
+Data = Annotated[
+    list[Path] | None,
+    typer.Option("--data", metavar="DIR", help="For a script: sample or generated data, laid out like a site's."),
 ]
 TaskFile = Annotated[
     Path | None,
@@ -46,7 +53,7 @@ def export(
             autocompletion=completion.models,
         ),
     ],
-    out: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="Output file.")],
+    out: Annotated[Path, typer.Argument(metavar="FILE", help="An .onnx file, or a script's own format.")],
     force: Annotated[bool, typer.Option("--overwrite", help="Replace the output file if it exists.")] = False,
     code: Code = None,
     base: Base = None,
@@ -54,21 +61,29 @@ def export(
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Annotated[str | None, typer.Option("--project", help="The project of the alias.")] = None,
+    data: Data = None,
 ) -> None:
     """Export a model with its preprocessing as one ONNX file.
 
-    The file is verified against the task's evaluation. A journal directory needs no centre.
+    The file is verified against the task's evaluation. A journal directory needs no centre. A script's own export can
+    also write a Keras file or a PEFT adapter.
     """
-    from fl.workflows.export import ExportOptions
+    from fl.workflows import export as workflow
 
     if out.is_dir():
         raise ConfigError(f"{out} is a directory", hint=f"name a file, such as {out / 'model.onnx'}")
     if out.exists() and not force:
         raise ConfigError(f"{out} already exists", hint="choose another name, or add --overwrite")
-    options = ExportOptions(code=code, base=base, task_file=task_file)
+    options = workflow.ExportOptions(code=code, base=base, task_file=task_file, data=tuple(data or ()))
     connection = contextlib.nullcontext() if _is_journal(source) else centre.client()
-    with connection as client, console.busy(f"exporting {source}"):
-        exported = export_model(client, source, out, project=project, options=options)
+    with connection as client, _trained(client, source, project) as trained:
+        if trained.is_script and out.suffix.lower() != ".onnx":
+            with console.busy(f"exporting {source}"):
+                saved = workflow.save(trained, out, options)
+            _report_saved(saved, trained, as_json=as_json)
+            return
+        with console.busy(f"exporting {source}"):
+            exported = workflow.export(trained, out, options)
     if not exported.is_preprocessing_verified:
         console.warn("the task's serving module has no examples, so its preprocessing was not compared with evaluation")
     lineage = exported.manifest.lineage
@@ -82,13 +97,27 @@ def export(
     number = "regression" if manifest.output == "value" else f"output {manifest.output}"
     output = f"{len(manifest.classes)} classes" if manifest.classes else number
     output = ", ".join(f"output {spec.name} {list(spec.shape)}" for spec in manifest.outputs) or output
-    of_round, reference = (f"round {lineage['round']}, ", "torch") if lineage["round"] else ("", "the fitted model")
+    of_round = f"round {lineage['round']}, " if lineage["round"] else ""
+    reference = "the fitted model" if (trained.config or {}).get("analysis") is not None else "torch"
+    reference = "the script's model" if trained.is_script else reference
+    if point := manifest.operating_point:
+        output += f", threshold {point.threshold if point.probability is None else point.probability:.6g}"
     privacy = "" if lineage["epsilon"] is None else f", ε = {lineage['epsilon']:.3g}"
     console.say(
         f"wrote {out} ({console.human_bytes(exported.size_bytes)}): run {lineage['run']}, {of_round}"
         f"{inputs} input{'s' * (inputs != 1)}, {output}{privacy}"
     )
     console.say(f"largest difference from {reference}: {exported.max_error:.1e}; sha256 {exported.digest}")
+
+
+def _report_saved(saved: Saved, trained: TrainedModel, *, as_json: bool) -> None:
+    if point := saved.operating_point:
+        kind, value = ("score", point.threshold) if point.probability is None else ("probability", point.probability)
+        console.warn(f"only ONNX stores the model's threshold; predict the second class from a {kind} of {value!r}")
+    if as_json:
+        console.print_json(dataclasses.asdict(saved) | {"path": str(saved.path), "lineage": trained.lineage})
+        return
+    console.say(f"wrote {saved.path} ({console.human_bytes(saved.size_bytes)}): run {trained.lineage['run']}")
 
 
 def export_model(
@@ -108,11 +137,19 @@ def export_model(
     """
     from fl.workflows import export as workflow
 
-    options = options or workflow.ExportOptions()
+    with _trained(client, source, project) as trained:
+        return workflow.export(trained, out, options or workflow.ExportOptions())
+
+
+@contextlib.contextmanager
+def _trained(client: Client | None, source: str, project: str | None) -> Iterator[TrainedModel]:
+    from fl.workflows.export import from_journal
+
     if client is None or "/" in source:
-        return workflow.export(workflow.from_journal(Path(source)), out, options)
+        yield from_journal(Path(source))
+        return
     with tempfile.TemporaryDirectory(prefix="fl-export-") as directory:
-        return workflow.export(download(client, source, project, Path(directory, "model.safetensors")), out, options)
+        yield download(client, source, project, Path(directory, "model.safetensors"))
 
 
 def _is_journal(source: str) -> bool:

@@ -14,7 +14,7 @@ from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import read_secret, write_atomic
 from server.commands import completion
-from server.commands.model.model_export import Base, Code, TaskFile
+from server.commands.model.model_export import Base, Code, Data, TaskFile
 from server.commands.options import Centre, connected
 
 DEFAULT_SOAK = "1h"
@@ -104,6 +104,7 @@ def release(
     code: Code = None,
     base: Base = None,
     task_file: TaskFile = None,
+    data: Data = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
@@ -133,8 +134,8 @@ def release(
         raise ConfigError("--soak applies to the canary sites", hint="add --canary LABEL=VALUE")
     if sites is not None and not parse_sites(sites):
         raise ConfigError("--sites names no site", hint="omit it to release to all sites")
-    if file and (code or base or task_file):
-        raise ConfigError("--code, --base and --task apply to an export, but --file is already exported")
+    if file and (code or base or task_file or data):
+        raise ConfigError("--code, --base, --task and --data apply to an export, but --file is already exported")
     plan = release_client.Plan(
         shadow_s=parse_duration("--shadow", shadow or "0"),
         limits=Limits(**{name: value for name, value in limits.items() if value is not None}),  # type: ignore[arg-type]
@@ -148,7 +149,7 @@ def release(
     if key_file is None:
         raise ConfigError("a release needs --key FILE", hint=f"create a key with fl model key release.key {alias}")
     signer = read_identity(key_file, "release", read_password(password_file)).key
-    source = release_client.Source(file=file, code=code, base=base, task_file=task_file)
+    source = release_client.Source(file=file, code=code, base=base, task_file=task_file, data=tuple(data or ()))
     with centre.client() as client:
         row = release_client.release(client, alias, signer, plan, source, project=project, retry=retry)
         if not detach:

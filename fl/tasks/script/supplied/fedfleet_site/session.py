@@ -9,7 +9,7 @@ import functools
 import numbers
 from typing import Any, Callable, Iterable, Mapping, NamedTuple, NoReturn
 
-from . import api, evaluation, memory, models, optimisers, parts, position, resources, seeds
+from . import api, evaluation, exporting, memory, models, optimisers, parts, position, resources, seeds
 from .connection import Connection, Outgoing
 
 _TRIED = "tried"
@@ -64,11 +64,12 @@ class Session:
         self._rank, size = resources.rank_and_size()
         self._copies = models.Copies(weights)
         self._built = models.BuiltValues(weights)
+        self._exporter = exporting.Exporter(weights)
         self._description = {
             "kind": "ready",
             "rank": self._rank,
             "size": size,
-            "examples": int(examples),
+            "examples": 1 if exporting.is_active() else int(examples),  # its sample may leave no training example
             "shapes": weights.shapes(),
             "buffers": models.buffer_names(weights),
             "frozen": models.frozen_names(weights),
@@ -89,7 +90,7 @@ class Session:
         self._connection.send(self._description)
 
     def next_order(self) -> Order:
-        """Wait for a training or an evaluation. Meanwhile, answer any request for the model that the script built."""
+        """Wait for a training or an evaluation. Meanwhile, answer requests for the built model or its export."""
         while True:
             header, arrays = self._connection.receive()
             models.reshard(self.weights)
@@ -104,10 +105,21 @@ class Session:
                     api.overwritten(own[name], block)
                 else:
                     blocks[key] = block
+            if header["kind"] == "export":
+                self._export(header, names, blocks)
+                continue
             if header["kind"] != "weights":
                 self.weights.select(names)
                 return Order(header, memory.below("model", blocks), memory.below("state", blocks))
             self._answer({}, self._model())
+
+    def _export(self, header: Mapping[str, Any], names: list[str], blocks: dict[str, api.Block]) -> None:
+        if names:
+            self.weights.select(names)
+            self.weights.write(memory.below("model", blocks))
+            self._copies.check()
+        result, block = self._exporter.answer(header, memory.below("input", blocks))
+        self._answer(result, {} if block is None else {"output": Outgoing.of(block)})
 
     def begin(self, order: Order) -> None:
         """Take on an order's settings, and write its model unless that was done."""
