@@ -43,6 +43,7 @@ from fl.system.files.file_errors import writing
 from fl.tasks.builtin import row_filter
 from fl.tasks.registry.naming import not_deployable
 from fl.tasks.user_code.outline import of_source
+from fl.workflows import imported_model
 from server import journals, submitting
 from server.actions import final_steps, uploaded_files
 from server.actions.authorisation import (
@@ -63,7 +64,7 @@ from server.actions.submission_checks import check_base, check_models_are_comple
 from server.actions.users import check_project
 from server.flower import fab
 from server.retention import references, retained_files
-from server.scheduler import uploaded_tasks
+from server.scheduler import models, uploaded_tasks
 from server.scheduler.states import DELETED, State, Trigger, next_state
 from server.settings.submission import Submission
 from server.store import audit, site_revisions
@@ -123,6 +124,55 @@ class RunActions:
             self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
         if config.has_masked_sums:
             self._check_roster(config, row.project)
+        with self._creating(row, config, beside, upload, modules) as facts:
+            self._enqueue(actor, row, {"sites": dict(labels), **facts}, idempotency)
+        return row.name
+
+    def register_model(
+        self,
+        actor: Actor,
+        wanted: str | Mapping[str, Any],
+        supplied: imported_model.Supplied,
+        *,
+        beside: Path | None = None,
+        upload: Mapping[str, bytes] | None = None,
+        project: str = "default",
+        note: str = "",
+    ) -> int:
+        """Register a run file's ``run.initial_model`` as it is, and return its number. The rest is as for ``submit``.
+
+        The model's run is complete at once. It holds the task and the code with which the sites evaluate the model.
+        """
+        row = _new_run(project=project, note=note)
+        config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
+        check_base(self._context.home, row.project, config)
+        header = imported_model.header_of(config, supplied)
+        with self._creating(row, config, beside, upload, None) as facts:
+            journal = (self._context.home.runs / row.name).resolve()
+            imported_model.complete(journal, Path(config.run.initial_model or ""), header)
+            with self._context.store.write() as session:
+                self._insert(session, actor, row, facts, None)
+                row.state = "completed"
+                row.reason = imported_model.REASON
+                row.finished_s = row.submitted_s
+                model = models.register_imported(session, row, journal)
+                number = model.number
+                after = {"project": row.project, "run": row.name, "digest": model.digest}
+                audit.append(session, actor, "model.register", str(number), after=after)
+        self._context.publish("run", row.name, row.project, state="completed")
+        self._context.publish("model", str(number), row.project, run=row.name)
+        return number
+
+    @contextlib.contextmanager
+    def _creating(
+        self,
+        row: Run,
+        config: RunConfig,
+        beside: Path | None,
+        upload: Mapping[str, bytes] | None,
+        modules: Mapping[str, bytes] | None,
+    ) -> Iterator[dict[str, Any]]:
+        """Create a run's journal with its code, and fill in its row, which the block stores. Yield facts to audit."""
         task = str(config.task["name"])
         code = config.code
         if config.measure and config.measure.models and not beside and not upload:
@@ -150,8 +200,7 @@ class RunActions:
             journals.create_in(journal, config)
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)
             plugins.write_files({**files, **strategy_files}, journal / plugins.MODULES_DIRECTORY)
-            facts: dict[str, Any] = {"sites": dict(labels)}
-            facts |= uploaded_files.audit_facts(self._context.home, config.run.initial_model)
+            facts: dict[str, Any] = uploaded_files.audit_facts(self._context.home, config.run.initial_model)
             if upload:
                 uploads.save(upload, journal)
                 facts["upload"] = {"sha256": uploads.digest(upload), "files": len(upload)}
@@ -162,8 +211,7 @@ class RunActions:
             row.rounds_wanted = config.run.rounds if config.kind.has_rounds else 0
             row.dataset = config.run.dataset or ""
             row.purpose = config.run.purpose or ""
-            self._enqueue(actor, row, facts, idempotency)
-        return journal.name
+            yield facts
 
     def validate(
         self,
@@ -432,22 +480,27 @@ class RunActions:
         check_roster(self._context.registrar.rosters, sites, needed=needed, now_s=self._context.now())
 
     def _enqueue(self, actor: Actor, row: Run, facts: Mapping[str, Any], idempotency: Idempotency | None) -> None:
+        with self._context.store.write() as session:
+            self._insert(session, actor, row, facts, idempotency)
+        self._context.publish("run", row.name, row.project, state="queued")
+
+    def _insert(
+        self, session: Session, actor: Actor, row: Run, facts: Mapping[str, Any], idempotency: Idempotency | None
+    ) -> None:
         """Insert a new run and its audit log entry."""
         row.state, row.submitted_by, row.submitted_s = "queued", actor.who, self._context.now()
         row.changed_s = row.submitted_s
         details = {"project": row.project, "priority": row.priority, "start_s": row.start_s, **facts}
         optional = {"dataset": row.dataset, "purpose": row.purpose, "tags": row.tag_list, "note": row.note}
         details |= {key: value for key, value in optional.items() if value}
-        with self._context.store.write() as session:
-            if idempotency:
-                idempotency.check_unused(session, actor.who)
-                row.idempotency_key, row.request_digest = idempotency.key, idempotency.request_digest
-            check_not_archived(session, row.project)
-            session.add(row)
-            audit.append(session, actor, "run.start", row.name, after=details)
-            references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
-            submitting.unmark_after_commit(session, self._context.home.runs / row.name)
-        self._context.publish("run", row.name, row.project, state="queued")
+        if idempotency:
+            idempotency.check_unused(session, actor.who)
+            row.idempotency_key, row.request_digest = idempotency.key, idempotency.request_digest
+        check_not_archived(session, row.project)
+        session.add(row)
+        audit.append(session, actor, "run.start", row.name, after=details)
+        references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
+        submitting.unmark_after_commit(session, self._context.home.runs / row.name)
 
     @contextlib.contextmanager
     def _new_directory(self, title: str) -> Iterator[Path]:

@@ -13,7 +13,7 @@ from fl.web.security import MIB as MIB
 
 UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}
 """Limits of the routes that accept a Flower app bundle of up to 10 MiB, as Base64 and as binary data."""
-_PROJECT_BODY_BYTES = {"/api/v1/runs": 16 * MIB, "/api/v1/pipelines": 16 * MIB}
+_PROJECT_BODY_BYTES = {"/api/v1/runs": 16 * MIB, "/api/v1/pipelines": 16 * MIB, "/api/v1/models": 16 * MIB}
 """Limits with ``?large=true``, for a task's project of up to 8 MiB as Base64."""
 ARTIFACT_PATH = re.compile(r"/api/v1/releases/[^/]+/artifacts/[0-9a-f]{64}")
 """The route that streams an ONNX file to disk, and reads nothing before it has authorised the user."""

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 from fl.errors import ConfigError
 from server import views
 from server.client.connection import Connection, segment
-from server.client.parameters import ModelQuery
+from server.client.parameters import ModelFields, ModelQuery
+from server.client.submission import as_written, size_query
 
 if TYPE_CHECKING:
     from fl.serving.release import SignedRelease
@@ -32,6 +33,11 @@ class ModelMethods(Connection):
     def model_card(self, reference: str, *, project: str | None = None) -> views.model_card.ModelCard:
         """Return a model's card: its data, metrics, privacy, evaluations, votes, lineage, aliases and deployments."""
         return self._get(views.model_card.ModelCard, f"/models/{segment(reference)}/card", **scope(project))
+
+    def register_model(self, **fields: Unpack[ModelFields]) -> views.models.ModelRow:
+        """Register uploaded weights; the arguments are the body of ``POST /models``. See ``Federation.register``."""
+        query = size_query(fields.get("upload"))
+        return self._request(views.models.ModelRow, "POST", "/models", params=query, json=as_written(fields))
 
     def download(self, reference: str, *, project: str | None = None) -> Iterator[bytes]:
         """Yield a model's safetensors file in chunks. The centre audits the download."""

@@ -57,6 +57,19 @@ class ModelQuery(TypedDict, total=False):
     project: str
 
 
+class ModelFields(TypedDict, total=False):
+    """``POST /models``."""
+
+    config: Mapping[str, Any]
+    threshold: float | None
+    score_threshold: float | None
+    preprocessing: Mapping[str, Any] | None
+    project: str
+    note: str
+    beside: str | None
+    upload: Mapping[str, str] | None
+
+
 class AuditQuery(TypedDict, total=False):
     """``GET /audit``."""
 

@@ -48,6 +48,9 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
         total = committed.num_examples if committed else None
         classes = _agreed_classes(model_path(journal, model.round))
         facts = {"sites": sites, "examples": total or None, "classes": classes}
+        if not (model.round or run.is_app) and run.run_kind.has_rounds:
+            model.provenance = json.dumps(facts | {"is_imported": True})
+            continue
         if guarantee := run.run_file.get("privacy") and _guarantee(session, run, model, journal):
             facts["guarantee"] = to_dict(guarantee)
         if not model.round:

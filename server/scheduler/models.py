@@ -19,10 +19,11 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.journal.events import ModelCompleted, RoundCommitted
+from fl.workflows import imported_model
 from server import journals
 from server.home import Home
 from server.scheduler import model_cards
-from server.scheduler.ingest import JournalSummary
+from server.scheduler.ingest import Ingest, JournalSummary
 from server.store import audit
 from server.store.tables import DeletedModel, Model, RoundReply, Run
 
@@ -47,6 +48,16 @@ def register(session: Session, run: Run, journal: Path, seen: JournalSummary, *,
     return model
 
 
+def register_imported(session: Session, run: Run, journal: Path) -> Model:
+    """Ingest the journal of ``fl.workflows.imported_model``, and register its model, in the run's own transaction."""
+    session.flush()
+    ingest = Ingest(run.number, journal, 0, is_secure=False)
+    ingest.write(session, ingest.more())
+    model = register(session, run, journal, ingest.seen, now_s=run.submitted_s)
+    assert model is not None
+    return model
+
+
 def detach(model: Model, journal: Path) -> None:
     """Give the model of a run that may be resumed its own file in the registry, because a resume may replace it."""
     source, folder = model_path(journal, model.round), Home(journal.parent.parent).models
@@ -68,7 +79,7 @@ def detach(model: Model, journal: Path) -> None:
 
 
 def _register_models(session: Session, run: Run, journal: Path, seen: JournalSummary, now_s: float) -> Model | None:
-    if not run.run_kind.has_rounds and seen.final_model:
+    if seen.final_model and (not run.run_kind.has_rounds or seen.final_model.origin == imported_model.ORIGIN):
         return _register_round(session, run, journal, seen, seen.final_model, now_s)
     if seen.committed is None:
         return None

@@ -108,7 +108,7 @@ def references_of(interface: Interface, function: Function, pooled: Sequence[F64
     Raises:
         TaskError: If it does not return a finite result for each row.
     """
-    batches = []
+    batches: list[tuple[GraphInputs, F64]] = []
     for inputs in _random_batches(interface, pooled):
         outputs = function.try_predict(inputs)
         is_finite_N = _finite_rows(outputs, _ROWS)
@@ -282,9 +282,8 @@ def _classes_and_outputs(
     interface: Interface, shape: tuple[int, ...], point: OperatingPoint | None
 ) -> tuple[tuple[_Value, ...], tuple[Output, ...]]:
     kind, is_number = interface.output, shape in ((), (1,))
-    if point and (kind == "predictions" or (point.probability is None) != (kind == "scores")):
-        chosen_for = "scores" if point.probability is None else "logits or probabilities"
-        problem = f"the model's threshold is for {chosen_for}, but the script's export returns {kind}"
+    if point and kind not in (kinds := _kinds_of(point)):
+        problem = f"the model's threshold is for {' or '.join(kinds)}, but the script's export returns {kind}"
         raise TaskError(problem, hint="return the same quantity as the script's evaluate")
     if kind == "predictions":
         return (), () if is_number else (Output(name="value", shape=shape),)
@@ -298,6 +297,13 @@ def _classes_and_outputs(
     if kind == "scores":
         return classes if point else (), (Output(name=SCORE),)
     return classes, (Output(name="probabilities", shape=(count, *shape[1:]), dtype="float32"),) if shape[1:] else ()
+
+
+def _kinds_of(point: OperatingPoint) -> tuple[str, ...]:
+    """Return the outputs to which a threshold can apply. One that came with the model may be log odds."""
+    if point.probability is not None:
+        return "logits", "probabilities"
+    return ("scores",) if point.metric else ("scores", "logits", "probabilities")
 
 
 def _cast_inputs(graph: onnx.GraphProto, inputs: GraphInputs) -> None:

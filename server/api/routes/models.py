@@ -1,19 +1,24 @@
-"""API routes of the model registry: list and download models, set and roll back aliases."""
+"""API routes of the model registry: list, register and download models, set and roll back aliases."""
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request
 from fastapi import Path as InPath
 from fastapi.responses import FileResponse
 from pydantic import BaseModel, ConfigDict, Field
 
-from fl.errors import ConfigError
+from fl.errors import ConfigError, InputError
+from fl.projects import uploads
+from fl.workflows.imported_model import Supplied
+from server.actions.users import LOCAL
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
+from server.api.errors import ForbiddenError
+from server.api.routes.requests import target_project
 from server.store import erased_mark
 from server.views.model import models as views
 from server.views.model.model_card import ModelCard, card
@@ -34,6 +39,27 @@ class Target(BaseModel):
     model: Annotated[int, Field(ge=1, le=2**31 - 1)]
     expected: Annotated[int | None, Field(ge=0, le=2**31 - 1)] = None
     """For compare-and-swap: the alias's current model, or 0 if the alias must not exist."""
+
+
+class Registration(BaseModel):
+    """A model that was trained elsewhere."""
+
+    model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+
+    config: dict[str, Any]
+    """A run file as JSON, whose task builds the model. Its `run.initial_model` is the `path` of an upload."""
+    threshold: float | None = None
+    """The probability from which the model predicts the second of two classes."""
+    score_threshold: float | None = None
+    """The same for the log odds, or for a script's own score."""
+    preprocessing: dict[str, Any] | None = None
+    """For a script, the values of each call of `pooled`; otherwise keys of `[task]` such as `scale`."""
+    project: Annotated[str, Field(max_length=63)] = ""
+    note: str = ""
+    beside: Annotated[str | None, Field(max_length=4096)] = None
+    """As for `POST /runs`."""
+    upload: dict[str, str] | None = None
+    """As for `POST /runs`."""
 
 
 class ModelFile(FileResponse):
@@ -57,6 +83,27 @@ def list_models(
         return views.models(
             session, context.home, run=run, project=project, limit=limit, after=after, visible=current.visible
         )
+
+
+@router.post("/models", status_code=201)
+def register_model(request: Request, current: Operator, body: Registration) -> views.ModelRow:
+    """Register a model that was trained elsewhere, without any training."""
+    project = target_project(current, body.project)
+    if body.beside is not None and body.upload is not None:
+        raise InputError("upload cannot be combined with beside")
+    if body.beside is not None and current.name != LOCAL:
+        hint = "fl model register uploads a custom task from any machine"
+        raise ForbiddenError("only the local operator can name a directory on the centre's host", hint=hint)
+    number = context_of(request).actions.runs.register_model(
+        current.actor,
+        body.config,
+        Supplied(threshold=body.threshold, score_threshold=body.score_threshold, preprocessing=body.preprocessing),
+        beside=Path(body.beside) if body.beside else None,
+        upload=None if body.upload is None else uploads.decode(body.upload),
+        project=project,
+        note=body.note,
+    )
+    return _model(request, current, str(number))
 
 
 @router.get("/models/{reference}")

@@ -14,7 +14,15 @@ from fl.errors import ConfigError
 from fl.system.files.file_errors import writing
 from server.commands import completion, retention
 from server.commands.connect import Dataset, Purpose, Sites
-from server.commands.model import erasure, model_export, model_predict, model_release, model_serve, model_status
+from server.commands.model import (
+    erasure,
+    model_export,
+    model_predict,
+    model_register,
+    model_release,
+    model_serve,
+    model_status,
+)
 from server.commands.options import Centre, ConnectedGroup, UsedDataset, UsedSite
 
 app = ConnectedGroup(help="Evaluate, promote, export, serve and release models.", no_args_is_help=True)
@@ -82,7 +90,7 @@ def list_models(
             ", ".join(model.aliases),
             model.run,
             str(model.round or ""),
-            f"{model.parameters:,}" if model.round else "",
+            f"{model.parameters:,}" if model.round or model.is_imported else "",
             "erased" if model.erased else console.human_bytes(model.size_bytes),
             iso(model.created_s),
             model.project,
@@ -127,6 +135,7 @@ def download(
     console.say(f"wrote {out}: model {model.number} of {model.describe_origin()}")
 
 
+app.command()(model_register.register)
 app.command()(model_export.export)
 app.command()(model_predict.predict)
 

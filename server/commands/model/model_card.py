@@ -36,11 +36,15 @@ def _rows(card: ModelCard) -> Iterator[Row]:
     model = card.model
     deleted = " (deleted)" if model.is_run_deleted else ""
     yield "model", str(model.number)
+    if origin := card.describe_import():
+        yield "origin", origin
     if model.erased:
         yield "weights", f"{model.erased}: {model.erased.reason}"
     yield "aliases", ", ".join(model.aliases) or "none"
     yield "run", f"{model.run}{deleted}, {f'round {model.round}, ' * bool(model.round)}project {model.project}"
-    if model.round:  # the tensors of an analysis are an encoding, whose size is not a number of parameters
+    if (
+        model.round or model.is_imported
+    ):  # the tensors of an analysis are an encoding, whose size is not a number of parameters
         yield "parameters", f"{model.parameters:,}"
     yield "size", console.human_bytes(model.size_bytes)
     yield "digest", model.digest
@@ -100,7 +104,7 @@ def _history_rows(card: ModelCard) -> Iterator[Row]:
     for note in result.margin_notes({"models": [entry.result for entry in card.evaluations]}):
         yield "interval", note
     yield from (("vote", _describe(entry)) for entry in card.votes)
-    if card.is_warm_started:
+    if card.parents or (card.is_warm_started and not card.model.is_imported):
         yield "parents", "; ".join(map(_label, card.parents)) or "a model from outside your projects"
     if card.children:
         yield "children", "; ".join(map(_label, card.children))

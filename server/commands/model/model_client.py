@@ -183,7 +183,7 @@ def _ask(
 def _was_selected(model: queries.TrainedModel, query: RunConfig) -> bool:
     """Whether a model is a run's best round, or that of an early stop, by the data on which a query evaluates."""
     config = RunConfig.from_dict(model.run_file)
-    is_chosen = bool(config.journal.keep_best) and model.row.round < config.run.rounds
+    is_chosen = bool(config.journal.keep_best) and 0 < model.row.round < config.run.rounds
     return is_chosen and config.evaluation.sites_every > 0 and config.run.dataset == query.run.dataset
 
 

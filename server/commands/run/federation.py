@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import html
+import json
 import math
 import os
 import tempfile
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from fl.tasks.export.export_file import Exported
     from server.client.parameters import AppFields
+    from server.views.model.models import ModelRow
 
 POLL_S = 1.0
 
@@ -124,6 +126,36 @@ class Federation(Client):
         name = run_submission.start(self, file, config, submission=fields)
         code = file.resolve().parent if ":" in config.task["name"] else None
         return DeployedRun(self, name, code=code, _printed=printed)
+
+    def register(
+        self,
+        weights: Path | str,
+        run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task],
+        *,
+        threshold: float | None = None,
+        score_threshold: float | None = None,
+        preprocessing: Mapping[str, Any] | None = None,
+        project: str | None = None,
+        note: str = "",
+    ) -> ModelRow:
+        """Register a model that was trained elsewhere, as ``fl model register`` does; errors as for ``submit``.
+
+        Args:
+            weights: A safetensors file, or a state dictionary from ``torch.save``.
+            run: As for ``submit``. Its task or script builds the model, and nothing is trained.
+            threshold: The probability from which the model predicts the second of two classes.
+            score_threshold: The same for the log odds, or for a script's own score.
+            preprocessing: For a script, the values of each call of ``pooled``; otherwise keys such as ``scale``.
+            project: The model's project.
+            note: Where the model comes from.
+        """
+        from fl.workflows.imported_model import Supplied
+        from server.commands.model.model_register import register_file
+
+        tables, file = _read(run)
+        values = json.loads(json.dumps(preprocessing, default=lambda array: array.tolist()))
+        supplied = Supplied(threshold=threshold, score_threshold=score_threshold, preprocessing=values)
+        return register_file(self, Path(weights), tables, file, supplied, project=project, note=note)
 
     def attach(self, name: str, *, code: Path | str | None = None) -> DeployedRun:
         """Return an existing run. ``code`` is the directory with the module of its custom task, if it has one."""
@@ -261,9 +293,11 @@ class DeployedRun:
         """Write the final model as a verified ONNX file; errors as for ``model``.
 
         ``example`` is one input without the batch axis, for a task that does not describe its export. It and the other
-        arguments are those of ``ServingModule.from_example``.
+        arguments are those of ``ServingModule.from_example``. A script takes only ``data``, as in ``fl model export``.
         """
         directory = Path.cwd()
+        if data := description.get("data"):
+            description["data"] = [directory / it for it in ([data] if isinstance(data, str | Path) else data)]
         with self._trained() as (trained, task):
             out = Path(path) if Path.cwd() == directory else directory / path
             return workflow.export_task(trained, task, out, example=example, classes=classes, **description)

@@ -168,9 +168,21 @@ class ModelCard:
     deployments: tuple[Deployment, ...]
     fit: FitSummary | None = None
     """Set if an analysis fitted the model."""
+    note: str = ""
+    """The note of its run."""
+
+    def describe_import(self) -> str:
+        """State that the model was not trained here; empty if it was."""
+        if not self.model.is_imported:
+            return ""
+        return (
+            f"not trained here: {self.submitted_by} registered it from a file{f' ({self.note})' if self.note else ''}"
+        )
 
     def describe_privacy(self) -> str:
         """State the differential privacy guarantee and its limits."""
+        if self.model.is_imported:
+            return "unknown, because the model was not trained here"
         if self.privacy is None:
             own = "; noise that the app adds itself is not accounted" if self.model.app else ""
             return f"no differential privacy{own}"
@@ -194,6 +206,8 @@ class ModelCard:
 
     def describe_aggregation(self) -> str:
         """State whether the centre saw the updates of single sites."""
+        if self.model.is_imported:
+            return "none, because the model was not trained here"
         seen = "sums" if self.fit else "update"
         return "secure" if self.is_secure else f"unmasked: the centre saw each site's {seen}"
 
@@ -214,7 +228,7 @@ def card(
         data=_data(model, run, row),
         earlier_metrics=EarlierMetrics(**earlier) if earlier else None,
         privacy=_privacy(config, row),
-        is_secure=row.app.is_secure if row.app else bool(config.get("secagg")),
+        is_secure=row.app.is_secure if row.app else bool(config.get("secagg")) and not row.is_imported,
         evaluations=_assessments(session, model, "evaluation", visible),
         votes=_assessments(session, model, "vote", visible),
         is_warm_started=bool(config.get("run", {}).get("initial_model")),
@@ -223,6 +237,7 @@ def card(
         alias_history=_alias_history(session, model, run.project, visible),
         deployments=_deployments(session, model, now_s, visible),
         fit=FitSummary(**fit | {"notes": tuple(fit["notes"])}) if fit else None,
+        note=run.note,
     )
 
 
@@ -254,7 +269,7 @@ def _privacy(config: Mapping[str, Any], row: ModelRow) -> Privacy | None:
         words = f"ε {row.app.epsilon:.2f} in the private secure rounds, at the δ that the app set"
         words += "; this does not cover the training of the app's initial model"
         return Privacy(epsilon=row.app.epsilon, budget=None, delta=None, words=words)
-    if not (section := config.get("privacy")):
+    if row.is_imported or not (section := config.get("privacy")):
         return None
     if row.guarantee and row.guarantee.is_inherited:
         words = row.guarantee.in_words()

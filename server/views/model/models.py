@@ -89,7 +89,7 @@ class ModelRow:
     title: str
     project: str
     round: int
-    """0 for the model of an analysis, which has no rounds."""
+    """0 for an imported model, and for that of an analysis, which has no rounds."""
     digest: str
     """The file's digest from the journal: SHA-256, or ``crc32:`` and a checksum."""
     path: str
@@ -118,6 +118,8 @@ class ModelRow:
     """The differential privacy of the model with its ancestors, if a run file with `[privacy]` has trained it."""
     operating_point: OperatingPoint | None = None
     """The threshold from which the model predicts the second of two classes."""
+    is_imported: bool = False
+    """Whether `fl model register` has added it from a file, so that its run has trained nothing."""
 
     def describe_origin(self) -> str:
         """Name the run, and the round if there is one."""
@@ -491,6 +493,7 @@ def _row(
         is_run_deleted=stored.state == DELETED,
         erased=erased_mark.read(stored.provenance),
         guarantee=guarantee,
+        is_imported=bool(provenance.get("is_imported")),
     )
 
 

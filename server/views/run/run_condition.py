@@ -141,6 +141,8 @@ def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
             return f"starts in {span(run.start_s - now_s)}"
         case "queued":
             return f"waiting for a free slot, {since} so far{reason_suffix}"
+        case "completed" if kind.has_rounds and not (planned or run.is_app) and run.reason:
+            return f"completed{reason_suffix}"
         case "running" if counts_sums:
             return f"{kind.name}, {rounds} so far"
         case "running" if is_open_ended:

@@ -21,6 +21,7 @@ PAGING = {"limit", "after"}
         (parameters.RetentionQuery, "get", "retention", set()),
         (parameters.AppFields, "post", "apps", {"bundle"}),
         (parameters.RunFields, "post", "runs", set()),
+        (parameters.ModelFields, "post", "models", set()),
         (parameters.ForecastFields, "post", "forecasts", set()),
     ],
 )

@@ -237,6 +237,7 @@ ROUTES = {
     f"GET {API}/compare": [Rule("viewer", f"run={OWN['run']}-queued&run=<run>")],
     f"GET {API}/usage": [Rule("viewer", query) for query in ("", "by=project", "by=site", "run=<run>")],
     f"GET {API}/events": [READ, Rule("viewer", "run=<run>")],
+    f"POST {API}/models": [Rule("operator", body={"config": {"task": {"name": "digits"}}, "project": "<project>"})],
     f"GET {API}/models": [READ, Rule("viewer", "run=<run>")],
     f"GET {API}/models/{{reference}}": [READ, Rule("viewer", values={"reference": "<alias>"})],
     f"GET {API}/models/{{reference}}/file": [READ, Rule("viewer", values={"reference": "<alias>"})],

@@ -13,7 +13,7 @@ import fl
 from fl import predict
 from fl.arrays import ArrayFile
 from fl.errors import InputError
-from fl.metrics.operating_point import OperatingPoint
+from fl.metrics.operating_point import OperatingPoint, of_header
 from fl.workflows import export, standardisation
 from tests.server.commands.test_model_export import fl as command  # noqa: F401  # a fixture
 from tests.support import peers
@@ -50,7 +50,7 @@ def logits(raw):
 def save(path):
     return {"logits": logits, "columns": COLUMNS, "classes": ["well", "ill"]}
 
-for _ in rounds(model, examples=len(X), export=save):
+for _ in rounds(model, examples=len(X), evaluate=lambda: {"logits": logits(X), "labels": y.long()}, export=save):
     optimiser.zero_grad()
     torch.nn.functional.binary_cross_entropy_with_logits(logits(X), y).backward()
     optimiser.step()
@@ -132,7 +132,7 @@ def options(directory, *samples):
 
 
 def test_a_table_model_imputes_and_scales_raw_rows_with_the_pooled_values(command, tmp_path):
-    trained = simulate(tmp_path, TABLE)
+    trained = simulate(tmp_path, TABLE, RUN + "evaluation.threshold_for = { sensitivity = 0.85 }")
     assert "add --code DIR" in command("model", "export", "journal", "model.onnx")[2]
     assert "add --data DIR" in command("model", "export", "journal", "model.onnx", "--code", ".")[2]
     status, _, err = command("model", "export", "journal", "model.onnx", "--code", ".", "--data", "sample")
@@ -143,12 +143,14 @@ def test_a_table_model_imputes_and_scales_raw_rows_with_the_pooled_values(comman
     assert command("model", "predict", "model.onnx", "new.csv", "--out", "scores.csv")[0] == 0
     with ArrayFile(trained.path) as file:
         stored = {name: entry["values"] for name, entry in standardisation.of_model(file)["pooled"].items()}
+        threshold = of_header(file.metadata).threshold
     weights, raw = load_file(trained.path), frame[COLUMNS].to_numpy()
     scaled = (np.where(np.isnan(raw), stored["fill"]["median"], raw) - stored["scale"]["mean"]) / stored["scale"]["std"]
     logits = np.tanh(scaled @ weights["0.weight"].T + weights["0.bias"]) @ weights["2.weight"][0] + weights["2.bias"]
     scores = pd.read_csv("scores.csv")
     np.testing.assert_allclose(scores["probability_ill"], 1 / (1 + np.exp(-logits)), atol=1e-5)
-    assert scores["label"].tolist() == np.where(logits > 0, "ill", "well").tolist()
+    assert scores["label"].tolist() == np.where(logits >= threshold, "ill", "well").tolist()
+    assert ((logits >= threshold) != (logits > 0)).any()
 
 
 @pytest.mark.extended
@@ -235,7 +237,7 @@ def test_a_faulty_export_is_refused_and_leaves_the_earlier_file(linear, tmp_path
 
 
 def test_a_threshold_for_scores_is_not_applied_to_another_quantity(linear, tmp_path):
-    trained = with_threshold(linear[0], tmp_path, OperatingPoint(threshold=2.0))
+    trained = with_threshold(linear[0], tmp_path, OperatingPoint(threshold=2.0, metric="specificity", target=0.9))
     with pytest.raises(InputError, match="threshold is for scores, but the script's export returns predictions"):
         export.export(trained, tmp_path / "model.onnx", options(linear[1]))
 

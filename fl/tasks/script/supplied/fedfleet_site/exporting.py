@@ -111,7 +111,8 @@ class Exporter:
         for method in reversed(methods) if is_recurrent else methods:
             try:
                 with torch.no_grad():
-                    return method(torch, traced, arguments, path)
+                    method(torch, traced, arguments, path)
+                return
             except Exception as err:  # the exporters' errors have no common base class
                 errors.append(err.__cause__ or err)
         raise errors[0]
