@@ -561,7 +561,7 @@ class ModelCompleted(Event):
     round: int
     model_digest: str
     origin: str = ""
-    """For a Flower app: where it left its final model. For an analysis, whose model is in round 0: its kind."""
+    """For a Flower app: where it left its final model. In round 0: the kind of an analysis, or ``imported``."""
     num_parameters: int = 0
 
 
