@@ -199,10 +199,11 @@ def _names_pooled(source: bytes) -> bool:
     if f"{MODULE}.{POOLED}" in imported:
         return True
     nodes = list(ast.walk(imports.parse(source)))
-    if MODULE in imported and any(isinstance(node, ast.Attribute) and node.attr == POOLED for node in nodes):
+    if f"{MODULE}.*" in imported and any(isinstance(node, ast.Name) and node.id == POOLED for node in nodes):
         return True
-    called = [node.func for node in nodes if isinstance(node, ast.Call)]
-    return any(isinstance(function, ast.Name) and function.id == POOLED for function in called)
+    aliases = {node.asname or MODULE for node in nodes if isinstance(node, ast.alias) and node.name == MODULE}
+    owners = [node.value for node in nodes if isinstance(node, ast.Attribute) and node.attr == POOLED]
+    return any(isinstance(owner, ast.Name) and owner.id in aliases for owner in owners)
 
 
 def expand(text: str, values: Mapping[str, str]) -> str:

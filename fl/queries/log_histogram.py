@@ -45,12 +45,16 @@ class LogGrid:
     def _side(self) -> int:
         return (self.high - self.low) * PER_OCTAVE + 2
 
-    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
-        """The number of values in each bucket, shape ``(B,)``."""
+    def buckets(self, values_N: F64) -> I64:
+        """The bucket of each value, shape ``(N,)``."""
         with np.errstate(divide="ignore"):
             steps_N = np.floor((np.log2(np.abs(values_N)) - self.low) * PER_OCTAVE)
-        place_N = self._side + np.sign(values_N) * np.clip(steps_N + 2, 1, self._side)
-        return np.bincount(place_N.astype(np.int64), weights_N, self.size).astype(np.int64)
+        buckets_N: I64 = (self._side + np.sign(values_N) * np.clip(steps_N + 2, 1, self._side)).astype(np.int64)
+        return buckets_N
+
+    def counts(self, values_N: F64, *, weights_N: I64 | None = None) -> I64:
+        """The number of values in each bucket, shape ``(B,)``."""
+        return np.bincount(self.buckets(values_N), weights_N, self.size).astype(np.int64)
 
     def estimate(self, bucket: int) -> tuple[float, float]:
         """The value that represents a bucket, and its largest absolute error."""

@@ -26,9 +26,9 @@ import numpy as np
 
 from fl.config import to_dict
 from fl.queries.distribution import Distribution
+from fl.queries.grouped_rows import Tails
 from fl.queries.limbs import FLOAT_UNIT
 from fl.queries.log_histogram import LinearGrid
-from fl.queries.pooled_values import Tails
 from fl.queries.statistics import Description, Window
 from fl.tasks.script.pooled_calls import Call, call_of
 from fl.tasks.script.supplied.fedfleet_script import STATISTICS
@@ -160,7 +160,9 @@ class Estimator:
 
     def _is_inner(self, distribution: Distribution, rank: int) -> bool:
         """Return whether enough people lie on both sides of the value with this rank."""
-        if not self.min_people <= rank < distribution.count - self.min_people:
+        # A site moves merged values to their median, so only half of those beyond a bucket are certain to be there.
+        margin = 2 * self.min_people if self.min_cells else self.min_people
+        if not margin <= rank < distribution.count - margin:
             return False
         value, error = distribution.value_at(rank)
         tails = self.tails.get(distribution.column.name)
@@ -200,7 +202,7 @@ def is_entry(entry: object) -> bool:
 
 
 def _shapes(call: Call) -> dict[str, tuple[int, ...]]:
-    shapes = {}
+    shapes: dict[str, tuple[int, ...]] = {}
     for statistic, argument in call.arguments.items():
         shape = argument.shape
         if statistic == "counts":

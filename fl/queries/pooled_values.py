@@ -3,7 +3,7 @@
 A pass has a *section* for each distinct array of the call, which is that array's answer to a query of
 ``fl.queries.statistics``. The second pass is only for quantiles.
 
-Shape letters: N rows, V values of a column, B buckets, P numbers of an answer.
+Shape letters: C columns, V values of a column, P numbers of an answer.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.arrays import F64, I64, Arrays
+from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.protocol.contributors import Part
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
-from fl.queries.log_histogram import LinearGrid
+from fl.queries.grouped_rows import GroupedRefinement, GroupedStatistics, Tails
 from fl.queries.statistics import Description, Moments, Refinement, Statistics, Window, data_subjects
 from fl.tasks.base import Site, Task
 from fl.tasks.data.survey import Column, Survey
@@ -134,83 +134,15 @@ class PooledValues(_Pass):
     @functools.cached_property
     def sections(self) -> Mapping[str, Section]:
         """See ``_Pass``."""
+        with_histograms = GroupedStatistics if self.call.is_grouped else Statistics
         return {
-            source: (Statistics if self.call.shares(source) else Moments)(columns=columns_of(self.call, source))
+            source: (with_histograms if self.call.shares(source) else Moments)(columns=columns_of(self.call, source))
             for source in self.call.sources
         }
 
     def decode(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Description]:
         """Decode the sum of all answers, for each array; raises as ``Statistics.decode`` does."""
         return {source: section.decode(own_P, absent) for source, section, own_P in self._split(sum_P)}
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Tails:
-    """Lower bounds on the people who have a value in or beyond each bucket of a grid, shape ``(B,)``."""
-
-    grid: LinearGrid
-    below_B: I64
-    above_B: I64
-
-    def fewest_beyond(self, value: float) -> int:
-        """Return the people on the side of a value that has fewer."""
-        (bucket,) = self.grid.buckets(np.array([value]))
-        return int(min(self.below_B[bucket], self.above_B[bucket]))
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class _RefinementWithTails(Refinement):
-    """Also counts the people in each column's tails, because one person may have all the values beyond a quantile.
-
-    A site rounds these cumulative counts down to multiples of ``min_cell``, so no step between them is a small count.
-    """
-
-    @property
-    def size(self) -> int:
-        return self._refinement_size + 2 * LinearGrid.size * len(self.windows)
-
-    @property
-    def _refinement_size(self) -> int:
-        return super().size
-
-    @property
-    def parts(self) -> Sequence[Part[int]]:
-        """A column's tails are a second part, with the same contributors."""
-        columns = super().parts
-        starts = range(self._refinement_size, self.size, 2 * LinearGrid.size)
-        tails = [
-            Part(f"{column.name}.t", range(start, start + 2 * LinearGrid.size), column.groups)
-            for column, start in zip(columns, starts, strict=True)
-        ]
-        return [*columns, *tails]
-
-    def encode(self, survey: Survey, min_cell: int) -> I64:
-        assert survey.groups is not None
-        numbers = [super().encode(survey, min_cell)]
-        for window in self.windows:
-            assert window.linear
-            numbers += _tail_steps(survey.values[window.column], survey.groups, window.linear, min_cell)
-        return np.concatenate(numbers)
-
-    def tails(self, sum_P: I64) -> Iterator[tuple[str, Tails]]:
-        steps = sum_P[self._refinement_size :].reshape(-1, 2, LinearGrid.size)
-        for window, (from_below_B, from_above_B) in zip(self.windows, steps, strict=True):
-            assert window.linear
-            yield window.column, Tails(window.linear, np.cumsum(from_below_B), np.cumsum(from_above_B)[::-1])
-
-
-def _tail_steps(values_V: F64, groups_V: I64, grid: LinearGrid, min_cell: int) -> list[I64]:
-    """Return the people that each bucket adds to a tail: from the lowest bucket up, and from the highest down."""
-    is_known_V = ~np.isnan(values_V)
-    people, places = np.unique(groups_V[is_known_V], return_inverse=True)
-    buckets = grid.buckets(values_V[is_known_V])
-    steps = []
-    for distances in (buckets, grid.size - 1 - buckets):
-        nearest = np.full(len(people), grid.size - 1)
-        np.minimum.at(nearest, places, distances)
-        cumulative_B = np.cumsum(np.bincount(nearest, minlength=grid.size))
-        steps.append(np.diff(cumulative_B // min_cell * min_cell, prepend=0))
-    return steps
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -229,7 +161,7 @@ class PooledQuantiles(_Pass):
     @functools.cached_property
     def sections(self) -> Mapping[str, Section]:
         """See ``_Pass``."""
-        kind = _RefinementWithTails if self.call.is_grouped else Refinement
+        kind = GroupedRefinement if self.call.is_grouped else Refinement
         sections = {}
         for source in filter(self.call.shares, self.call.sources):
             columns = columns_of(self.call, source)
@@ -252,6 +184,6 @@ class PooledQuantiles(_Pass):
         tails: dict[str, Tails] = {}
         for source, section, own_P in self._split(sum_P):
             section.refine(first[source], own_P)
-            if isinstance(section, _RefinementWithTails):
+            if isinstance(section, GroupedRefinement):
                 tails.update(section.tails(own_P))
         return tails

@@ -106,7 +106,7 @@ class Statistics(Query):
             numbers = digits_of(len(survey.values[column.name]) - len(known_N), COUNT_DIGITS)
             if _is_numeric(column):
                 parts += [np.array(numbers, np.int64), self._encode_numeric(column, known_N)]
-                parts += _histograms(survey, column.name, self.grids, min_cell)
+                parts += [self._histogram(survey, column.name, grid, min_cell) for grid in self.grids]
                 continue
             counts = np.bincount(known_N.astype(np.int64), minlength=len(column.values) + 1).tolist()
             parts.append(
@@ -161,6 +161,9 @@ class Statistics(Query):
             Window(column=name, linear=linear, log=log) for name, linear, log in requested_grids if linear or log
         )
         return Refinement(columns=self.columns, windows=windows, criteria=self.criteria) if windows else None
+
+    def _histogram(self, survey: Survey, name: str, grid: Grid, min_cell: int) -> I64:
+        return _merged_counts(survey, name, grid, min_cell)
 
     def _size(self, column: Column) -> int:
         return COUNT_DIGITS + (self._numeric_size() if _is_numeric(column) else COUNT_DIGITS * (len(column.values) + 1))
@@ -274,7 +277,7 @@ class Refinement(Query):
             known_N = _known(survey, window.column)
             digits = digit_array(len(known_N), COUNT_DIGITS), digit_array(moments.sums(known_N)[0], FLOAT_SUM)
             parts += digits
-            parts += _histograms(survey, window.column, window.grids, min_cell)
+            parts += [self._histogram(survey, window.column, grid, min_cell) for grid in window.grids]
         return np.concatenate(parts)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
@@ -294,6 +297,9 @@ class Refinement(Query):
         """
         for window, (name, (_, _, buckets)) in zip(self.windows, self._parts(sum_P), strict=True):
             _add_histograms(description.distributions[name], window.grids, buckets)
+
+    def _histogram(self, survey: Survey, name: str, grid: Grid, min_cell: int) -> I64:
+        return _merged_counts(survey, name, grid, min_cell)
 
     def _parts(self, sum_P: I64) -> Iterator[tuple[str, tuple[int, int, I64]]]:
         rest = sum_P[HEAD:]
@@ -343,16 +349,13 @@ def _known(survey: Survey, name: str) -> F64:
     return values_N[~np.isnan(values_N)]
 
 
-def _histograms(survey: Survey, name: str, grids: tuple[Grid, ...], min_cell: int) -> list[I64]:
-    """A column's counts on each grid, without buckets of fewer than ``min_cell`` people."""
+def _merged_counts(survey: Survey, name: str, grid: Grid, min_cell: int) -> I64:
+    """A column's counts on a grid, without buckets of fewer than ``min_cell`` people."""
     known_N = _known(survey, name)
     if survey.groups is None or min_cell <= 1:
-        return [suppression.merge_buckets(grid.counts(known_N), min_cell) for grid in grids]
+        return suppression.merge_buckets(grid.counts(known_N), min_cell)
     shares_N = people_counts.shares(np.asarray(survey.groups)[~np.isnan(survey.values[name])])
-    return [
-        suppression.merge_buckets(grid.counts(known_N), min_cell, shares_B=grid.counts(known_N, weights_N=shares_N))
-        for grid in grids
-    ]
+    return suppression.merge_buckets(grid.counts(known_N), min_cell, shares_B=grid.counts(known_N, weights_N=shares_N))
 
 
 def _add_histograms(distribution: Distribution, grids: tuple[Grid, ...], buckets: I64) -> None:

@@ -18,7 +18,7 @@ from fl import __version__, console
 from fl.config import load, located, read_toml, to_dict
 from fl.errors import ConfigError
 from fl.metrics.estimates import Evidence
-from fl.report import formatting
+from fl.report import formatting, pooled_values
 from fl.report.analysis import AnalysisResult, analysis_tables, labels
 from fl.report.csv_format import table_csv
 from fl.report.evidence import figures, tables
@@ -69,6 +69,8 @@ def write_files(
         "csv": [("-rounds", rounds_csv), ("-sites", sites_csv)],
         "png": [("", plot.draw)],
     }
+    if facts.pooled:
+        makers["csv"].append(("-pooled", lambda _: pooled_values.as_csv(facts.pooled)))
     if facts.kind.has_estimates:
         files = _analysis_files(facts.result) if facts.result else {}
         makers |= {name: files.get(name, []) for name in ("csv", *PAPER_FORMATS, "png")}

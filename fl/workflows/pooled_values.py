@@ -24,8 +24,9 @@ from fl.errors import RunError, TooFewSitesError
 from fl.journal import events
 from fl.projects.script import POOLED
 from fl.queries import pooled_estimates
+from fl.queries.grouped_rows import Tails
 from fl.queries.pooled_estimates import Estimator
-from fl.queries.pooled_values import PooledQuantiles, PooledValues, Tails
+from fl.queries.pooled_values import PooledQuantiles, PooledValues
 from fl.queries.statistics import Description
 from fl.runfile import RunConfig
 from fl.system.text import counted, join_names
@@ -106,15 +107,13 @@ class _Attempt:
             self._add_labels(reports)
             call = _common_call(reports)
             if call is None:
-                break
+                return
             if call.name in self.entries or len(self.entries) == MAX_CALLS:
                 hint = "pass a table with all columns to one call"
                 raise RunError(f"the script calls pooled more than {MAX_CALLS} times", hint=hint)
             self._compute(call, answers)
             self.answers = answers
             sites = answers.sites
-        for name, entry in self.entries.items():
-            self._check_values(name, entry)
 
     def _compute(self, call: Call, answers: Participation) -> None:
         runner = Runner(self._analytics.aggregator, f"pooled-{len(self.entries) + 1}")
@@ -151,7 +150,7 @@ class _Attempt:
         min_people = self._estimators[name].min_people
         cause = f"fewer than {min_people} people have a value"
         if value in ("median", "quantiles"):
-            cause = f"fewer than {min_people} people lie beyond it"
+            cause = f"fewer than {min_people} people are certain to lie beyond it"
         return f"{cause}, or fewer than three sites have any" if self._config.secagg else cause
 
     def warnings(self) -> Iterator[str]:
@@ -159,9 +158,9 @@ class _Attempt:
         if without := self.answers.without:
             yield f"the pooled values apply to all sites, but omit some{list_reasons(without)}"
         for name, entry in self.entries.items():
-            for value in entry["values"].keys() - {"std"}:
+            for value in (value for value in entry["values"] if value != "std"):
                 indices = np.flatnonzero(np.isnan(pooled_estimates.by_column(entry, value)).any(axis=1))
-                if columns := [pooled_estimates.column_name(entry, value, index) for index in indices]:
+                if columns := [pooled_estimates.column_name(entry, value, index) for index in indices.tolist()]:
                     where = f"{counted(len(columns), 'column')} ({join_names(columns, 5)})"
                     yield f'pooled("{name}") gives NaN as the {value} of {where}, because {self._cause(name, value)}'
             counts = self._estimators[name].arrays.get("counts")

@@ -1,5 +1,6 @@
 """A script's pooled values, against NumPy on the joined data."""
 
+import csv
 import json
 import shutil
 
@@ -8,6 +9,7 @@ import pytest
 from safetensors.numpy import save_file
 
 import fl
+from fl import cli
 from fl.errors import FLError, RunError
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
@@ -167,7 +169,7 @@ def test_an_interrupted_run_continues_with_the_sums_that_it_has(tmp_path, monkey
         ),
         ('pooled("more", sum=X[:, : 2 + (len(y) == 250)])', r'at south differs .* the columns of pooled\("more"\)'),
         ('len(y) == 250 and pooled("more", sum=X)', "in the names or the order of its calls"),
-        ('pooled("more", quantiles=X[:, 2], q=0.995)', "has no quantiles, because fewer than 5 people lie beyond it"),
+        ('pooled("more", quantiles=X[:, 2], q=0.995)', "has no quantiles, because fewer than 5 people are certain"),
     ],
     ids=["classes", "shape", "call", "extreme"],
 )
@@ -176,6 +178,34 @@ def test_a_call_that_cannot_be_pooled_ends_the_run_before_round_1(tmp_path, call
         fl.simulate(project(tmp_path, more=call), tmp_path / "journal")
     assert not load_state(tmp_path / "journal").initialised
     assert "secret" not in (tmp_path / "journal/events.jsonl").read_text()
+
+
+def test_the_report_has_each_value_with_its_error_under_the_names_of_a_table(tmp_path):
+    more = """\
+import pandas as pd
+frame = pd.DataFrame({"sodium": table[:, 0], "pH": table[:, 1]})
+wards = pd.Series(np.where(y > 0, "ICU", "general"))
+pooled("labs", quantiles=frame, q=[0.25, 0.75], counts=wards, classes=["ICU", "general"])
+"""
+    journal = tmp_path / "journal"
+    fl.simulate(project(tmp_path, more), journal)
+    assert cli.run(["run", "report", str(journal), "--format", "all"]) == 0
+
+    with (journal / "report-pooled.csv").open() as file:
+        rows = {(row["call"], row["column"], row["statistic"]): row for row in csv.DictReader(file)}
+    upper = rows["labs", "pH", "quantile 0.75"]
+    assert float(upper["value"]) == np.nanquantile(JOINED[:, 1], 0.75)
+    assert 0 < float(upper["error"]) <= 0.001
+    assert float(rows["labs", "0", "count of ICU"]["value"]) == JOINED[:, -1].sum()
+    assert "quantile 0.75" in (journal / "report.html").read_text()
+    assert len(json.loads((journal / "report.json").read_text())["pooled"]) == len(rows)
+    assert loaded(journal)[0]["labs"].columns == {"quantiles": ["sodium", "pH"]}
+
+
+def test_the_rehearsal_gives_the_script_its_sites_own_values(tmp_path, capsys):
+    run_file = project(tmp_path, more="assert fill.median[2] == np.nanmedian(table[:, 2])")
+    assert cli.run(["run", "check", str(run_file), "--data", str(tmp_path / "sites/north"), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["rehearsal"]
 
 
 def test_a_private_run_is_refused(tmp_path):

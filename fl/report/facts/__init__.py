@@ -16,6 +16,7 @@ from fl.causes import Cause
 from fl.config.run_kinds import RunKind, kind_of
 from fl.report.condition import Condition, condition_of
 from fl.report.formatting import Place as Place
+from fl.report.pooled_values import PooledValue
 from fl.report.prices import NO_PRICES, Prices
 from fl.report.summary import RunSummary
 
@@ -383,6 +384,7 @@ class Facts:
         preliminary: A Flower app's other requests before its first round.
         initial_metrics: A Flower app's evaluation of its initial model at the centre.
         result: The result of a query or an analysis, as in ``measured.json``; ``None`` if there is none.
+        pooled: The values of a script's calls of ``pooled``.
     """
 
     run: Run
@@ -399,6 +401,7 @@ class Facts:
     preliminary: tuple[Answer, ...] = ()
     initial_metrics: dict[str, float] = dataclasses.field(default_factory=dict)
     result: dict[str, Any] | None = None
+    pooled: tuple[PooledValue, ...] = ()
 
     @property
     def kind(self) -> RunKind:

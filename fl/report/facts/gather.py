@@ -23,7 +23,8 @@ from fl.journal.checkpoint import model_path
 from fl.journal.critical_path import parts_of
 from fl.journal.event_log import read
 from fl.journal.state import Record, RunState
-from fl.report import costing
+from fl.projects.script import is_script
+from fl.report import costing, pooled_values
 from fl.report.facts import Answer, Facts, Outcome, Place, Reason, Round, Run, Session, SiteSummary
 from fl.report.facts.history import History, final_outcomes, with_run_time
 from fl.report.prices import GPUS, NO_PRICES, Prices
@@ -74,6 +75,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
         environment=_environment(directory),
         summary=summary,
         result=read_result(directory, state) if kind_of(config).has_result and state.measured else None,
+        pooled=pooled_values.of_run(directory, state) if is_script(_name(config, "task")) else (),
         prices=prices,
         cost=cost,
         cost_note=cost_note,

@@ -11,7 +11,7 @@ from typing import Any
 
 import jinja2
 
-from fl.report import advice, data, diagnostics, formatting, result
+from fl.report import advice, data, diagnostics, formatting, pooled_values, result
 from fl.report.analysis import analysis_charts, analysis_tables, labels, methods
 from fl.report.evidence import figures as evidence_figures
 from fl.report.evidence import tables as evidence_tables
@@ -62,6 +62,7 @@ def _training_variables(facts: Facts) -> dict[str, Any]:
         "strip_width": view.rounds_per_cell(len(facts.rounds)),
         "reasons": facts.reasons[:MAX_REASONS],
         "timelines": timelines,
+        "pooled_table": pooled_values.table(facts.pooled),
         "round_table": view.round_table(facts),
         "config_tables": view.app_config_tables(facts) if facts.run.app else view.config_tables(facts),
         "left_out": truncation_notes(facts, len(timelines)),

@@ -21,6 +21,12 @@ _PLACEHOLDERS = {
     "site": "this site's name",
     "epochs": "the number of passes over the data in the whole run, which each run chooses",
 }
+_POOLED = (
+    "Before the training, the site sends statistics of the arrays that the script passes to pooled: counts, sums, sums "
+    "of squares and histograms, and the columns' names if all sites have the same. They are queries, so the policy's "
+    "minimum counts apply, and the egress log lists them. The resulting means, quantiles and counts of all sites are "
+    "stored in the model. The site cannot verify that the script names each row's patient."
+)
 
 
 def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_app: bool) -> list[Section]:
@@ -32,6 +38,8 @@ def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_a
         if project and project.script:
             command = script.command_of(project.script)
             statements += _about_script(command, site)
+            if script.calls_pooled(files):
+                statements.append(Statement(_POOLED, "Pooled values"))
             listings.append(Listing("Command", _command_lines(project.script["name"], command)))
         asks_for_work = app_settings.work_directory(signing.project_of(files)) if is_app else False
         if asks_for_work or (project and project.work_directory):

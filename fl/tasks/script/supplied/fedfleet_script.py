@@ -398,7 +398,7 @@ class Pooled:
 class PooledCall:
     """The checked arguments of ``pooled``."""
 
-    def __init__(self, name: str, arrays: dict[str, Any], q: Any, classes: Any, groups: Any, column_axis: int) -> None:
+    def __init__(self, name: str, arrays: dict[str, Any], q: Any, classes: Any, groups: Any, column_axis: Any) -> None:
         import numpy as np
 
         if not (isinstance(name, str) and POOLED_NAME.fullmatch(name)):
@@ -460,7 +460,7 @@ class PooledCall:
         num_axes = len(self._shapes[statistic])
         if num_axes == 1:
             return None
-        if not (isinstance(self._column_axis, numbers.Integral) and 0 < abs(self._column_axis) < num_axes):
+        if not (isinstance(self._column_axis, numbers.Integral) and 0 < abs(int(self._column_axis)) < num_axes):
             raise UsageError("pooled_axis", self.name)
         return int(self._column_axis) % num_axes
 
@@ -627,7 +627,7 @@ def _as_numpy(array: Any) -> Any:
         tensor = array.detach().cpu()
         return (tensor.double() if tensor.is_floating_point() else tensor).numpy()
     if isinstance(array, np.ma.MaskedArray):
-        return np.where(np.ma.getmaskarray(array), None, array.data.astype(object))
+        return np.where(np.ma.getmaskarray(array), np.nan, array.data.astype(object))
     return np.array(array, object) if isinstance(array, (list, tuple)) else np.asarray(array)
 
 

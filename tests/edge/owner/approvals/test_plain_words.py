@@ -23,6 +23,14 @@ def test_a_script_has_its_files_name_and_its_placeholders_are_explained(site):
     assert set(execution._PLACEHOLDERS) == set(script.PLACEHOLDERS)
 
 
+def test_a_review_names_a_scripts_pooled_values_and_its_study_does_not_depend_on_them(site):
+    assert "Pooled values" not in site.fl("study", "show", site.wait(**script_request(SCRIPT)))
+    request = script_request(f"from fedfleet_script import pooled\n{SCRIPT}")
+    study = site.wait(**request)
+    assert "Pooled values" in site.fl("study", "show", study)
+    assert site.wait(**request | {"task": request["task"] | {"pooled": {"scale": {}}}}) == study
+
+
 def test_a_plan_says_first_that_a_run_may_only_describe_the_data(site):
     plan = next(it for it in site.review(site.ask(TRAINING).id)["sections"] if it["key"] == "plan")
     assert "may only describe the data" in plan["statements"][0]["text"]

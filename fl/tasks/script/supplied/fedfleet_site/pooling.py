@@ -21,7 +21,7 @@ def values_of(call: api.PooledCall) -> api.Pooled:
     if call.name in _names:
         raise api.UsageError("pooled_name", call.name)
     _names.add(call.name)
-    request = {"kind": "pooled", "name": call.name, "call": call.description(), "labels": call.labels()}
+    request: dict[str, Any] = {"kind": "pooled", "name": call.name, "call": call.description(), "labels": call.labels()}
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         request["checksum"] = _checksum(call)
     connection = Connection()
