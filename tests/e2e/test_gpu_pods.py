@@ -53,7 +53,7 @@ def count_pods(manifests, site):
 def test_a_secure_run_needs_one_pod_with_a_dedicated_gpu_and_else_one_for_each_use(centre, pods, tmp_path):
     (tmp_path / "traced.py").write_text(Path(stateful_task.__file__).read_text() + TASK)
     tables = {
-        "run": {"rounds": ROUNDS, "site_state": True, "keep_loaded": True},
+        "run": {"rounds": ROUNDS, "site_state": True, "keep_loaded": True, "trial": False},
         "task": {"name": "traced:Traced", "network": "linear"},
         "secagg": {"clip": 1.0, "weight_cap": 600},
         "round": {"quorum": 3},

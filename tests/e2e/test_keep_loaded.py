@@ -65,7 +65,7 @@ class Run:
         self.centre = centre
         self.folder = folder
         config = {
-            "run": {"rounds": ROUNDS, "seed": 3, "keep_loaded": keep_loaded},
+            "run": {"rounds": ROUNDS, "seed": 3, "keep_loaded": keep_loaded, "trial": False},
             "task": {"name": "noisy:Noisy", "network": "linear"},
             "round": {"min_online": len(SITES), "quorum": len(SITES)},
             "evaluation": {"sites_every": 1},

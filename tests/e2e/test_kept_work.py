@@ -128,7 +128,7 @@ class HeldRun:
         if task:
             (source / "held_task.py").write_text(code + TASK)
             config = {
-                "run": {"rounds": max(held, default=0) + 1, "seed": 1},
+                "run": {"rounds": max(held, default=0) + 1, "seed": 1, "trial": False},
                 "secagg": False,
                 "task": {"name": f"held_task:{task}", "network": "linear"},
                 "round": {"sites": sites, "min_online": len(sites), "quorum": len(sites), **tables.pop("round", {})},

@@ -30,7 +30,11 @@ def home(tmp_path_factory):
 def start(home, tmp_path):
     def submit(rounds, task, **tables):
         shutil.copy(TASK, tmp_path)
-        config = {"run": {"rounds": rounds}, "task": {"name": "sleeping_task:Sleeping", **task}, "round": SCALED}
+        config = {
+            "run": {"rounds": rounds, "trial": False},
+            "task": {"name": "sleeping_task:Sleeping", **task},
+            "round": SCALED,
+        }
         (tmp_path / "run.toml").write_text(tomli_w.dumps(config | tables))
         done = fl("run", "start", tmp_path / "run.toml", "--detach", "--json", home=home)
         assert done.returncode == 0, done.stderr

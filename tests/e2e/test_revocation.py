@@ -72,7 +72,7 @@ def start_script(centre, folder):
     before = f"import json, subprocess, tempfile, time\nsignals = pathlib.Path({str(folder)!r})\n"
     before += "site = os.environ['SITE']"
     config = {
-        "run": {"rounds": 3, "site_state": True},
+        "run": {"rounds": 3, "site_state": True, "trial": False},
         "task": {"name": "train.py", "arguments": "--data {data} --work {work}", "variables": {"SITE": "{site}"}},
         "round": {"quorum": 1, "min_online": 1, "linger_s": 600, "rejoin_s": 0},
         "secagg": False,

@@ -89,6 +89,6 @@ def test_kills_change_neither_the_model_nor_the_number_of_preprocessings(centre,
     np.testing.assert_allclose(final_model(journal), federated_average(4), atol=1e-4)
     low = load_file(max(journal.glob("rounds/*/model.safetensors")))["low"]
     np.testing.assert_allclose(low, np.mean([table_of(site)[5:].min(0) for site in SIZES], axis=0), atol=1e-4)
-    assert sorted((tmp_path / "preprocessed").read_text().split()) == sorted(SIZES)
+    assert sorted((tmp_path / "preprocessed").read_text().split()) == sorted(2 * [*SIZES])  # the trial and the run
     homes = [Home(centre.folder / site) for site in SIZES]
     centre.wait(lambda: not any(map(work_directories.entries, homes)), "the deletion of the work directories")

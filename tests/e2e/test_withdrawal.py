@@ -44,7 +44,8 @@ def start_held(centre, folder, held, **tables):
     (folder / "held.py").write_text(f"FOLDER = {str(folder)!r}{HOLD}{TASK}")
     for site in held:
         (folder / f"hold-{site}-1").touch()
-    return start(centre, folder, 1, run={"rounds": 1}, task={"name": "held:Fit", "network": "linear"}, **tables)
+    run = {"rounds": 1, "trial": False}
+    return start(centre, folder, 1, run=run, task={"name": "held:Fit", "network": "linear"}, **tables)
 
 
 @pytest.mark.browser
