@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,6 +18,7 @@ from edge.runner.state.site_state import StoredRun, stored_runs
 from fl.arrays import Arrays, Layout, flat_blocks, write_arrays
 from fl.config.names import printable
 from fl.errors import ConfigError, InputError, TaskError
+from fl.queries.evaluation import at_threshold
 from fl.runfile import options
 from fl.system.files import check_exists
 from fl.system.installation.extras import require
@@ -99,7 +101,10 @@ class PersonalModel:
         """Evaluate the model on the site's evaluation set, with the split and metrics of its run."""
         with self._using(code) as (model, directory):
             task = model.task(directory)
-            result = evaluate_at_site(task, model.arrays(), model._site(), model.description().training)
+            description = model.description()
+            point = description.operating_point
+            evaluate = functools.partial(evaluate_at_site, task, model.arrays(), model._site(), description.training)
+            result = at_threshold(point.threshold if point else None, evaluate)
         if not result.num_examples:
             raise InputError("the site's evaluation set is empty", hint="export the model, and use fl model predict")
         return result
@@ -109,7 +114,9 @@ class PersonalModel:
         check_exists(out.parent)
         arrays = self.arrays()
         if out.suffix.lower() == ".safetensors":
-            write_arrays(out, Layout.of(arrays), flat_blocks(arrays))
+            description = read_description(self.state)
+            point = description and description.operating_point
+            write_arrays(out, Layout.of(arrays), flat_blocks(arrays), metadata=point.as_header() if point else None)
             return
         if out.suffix.lower() != ".onnx":
             raise ConfigError(f"cannot choose a format for {out}", hint="end the name with .onnx or .safetensors")
@@ -148,7 +155,9 @@ class PersonalModel:
             "personalisation": description.method,
             "epsilon": None,  # the run's guarantee does not cover training at the site without noise
         }
-        export_task(task, arrays, out, name=description.task["name"], lineage=lineage)
+        export_task(
+            task, arrays, out, name=description.task["name"], lineage=lineage, point=description.operating_point
+        )
 
     def _site(self) -> Site:
         site = self.description().site

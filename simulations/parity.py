@@ -228,6 +228,9 @@ def _with_recorded_split(task: dict[str, Any], state: RunState) -> dict[str, Any
     return {**task, key: agreed[key]}
 
 
+_NO_FINAL_STEPS: dict[str, Any] = {"final_test": False, "threshold_for": None, "external_sites": None}
+
+
 def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
     """Return the replay's configuration: the committed rounds, no waiting and no evaluation."""
     table = dataclasses.replace(
@@ -257,7 +260,9 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
         secagg=config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NO_DEADLINE_S),
         data=data,
         journal=dataclasses.replace(config.journal, keep_best=None),
-        evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0, split=split),
+        evaluation=dataclasses.replace(
+            config.evaluation, sites_every=0, centre_every=0, split=split, **_NO_FINAL_STEPS
+        ),
     )
 
 

@@ -11,8 +11,11 @@ import math
 from collections.abc import Mapping
 from typing import Literal
 
+import numpy as np
+
 from fl.config import load, to_dict
 from fl.errors import ConfigError
+from fl.metrics import pooled
 
 HEADER = "fedfleet.operating_point"
 """Key in the header of a model's file; its value is JSON."""
@@ -39,6 +42,14 @@ class OperatingPoint:
     def __post_init__(self) -> None:
         if not math.isfinite(self.threshold):
             raise ConfigError("the model's threshold is not finite", public=True)
+
+    @classmethod
+    def chosen(cls, threshold: float, metric: str, target: float, *, is_log_odds: bool) -> OperatingPoint:
+        """Return the point of a threshold that was read for a target."""
+        point = load(cls, {"threshold": threshold, "metric": metric, "target": target})
+        return dataclasses.replace(
+            point, probability=float(pooled.risks_of(np.array(threshold))) if is_log_odds else None
+        )
 
     def as_header(self) -> dict[str, str]:
         """Return the header field that stores it in a model file."""

@@ -13,6 +13,7 @@ from fl.metrics.estimates import MIN_UNITS, NO_VARIATION, LocalComparison, Units
 from fl.protocol.operations import DIFFERENCES
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
+from fl.queries.evaluation import subject_of
 from fl.queries.intervals import MAX_METRICS, Reader, Writer
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM
 from fl.queries.observation import read_json, save_json
@@ -109,7 +110,7 @@ class SiteDifferences(Query):
     @property
     def subjects(self) -> tuple[str, ...]:
         """Both models. The local ones follow from the initial model, so two runs from it may have the same."""
-        return f"model {self.model[:16]}", f"model {self.initial_model[:16]}"
+        return tuple(subject_of(digest, is_test=self.is_test) for digest in (self.model, self.initial_model))
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         stored = SiteComparison.read(site.state)

@@ -109,7 +109,7 @@ class Evaluation(ModelQuery):
     @property
     def subjects(self) -> tuple[str, ...]:
         """The model. Answers about different models cannot be used for a differencing attack."""
-        return (f"{'personalised ' * bool(self.personalised)}model {self.model[:16]}",)
+        return ("personalised " * bool(self.personalised) + subject_of(self.model, is_test=self.is_test),)
 
     @functools.cached_property
     def parts(self) -> Sequence[Part[int]]:
@@ -178,6 +178,11 @@ class Evaluation(ModelQuery):
         own = _decode(self._own_layout, sum_P[HEAD:])
         ratios = {name: value for name, value in own.items() if name.endswith(("/above", "/below"))}
         return ratios | _decode(self._pooled_layout, sum_P[HEAD + _size(self._own_layout) :])
+
+
+def subject_of(model: str, *, is_test: bool | None) -> str:
+    """Return the subject of the sums about a model. Those of its test cover other rows, so their sites may differ."""
+    return f"{'the test of ' if is_test else ''}model {model[:16]}"
 
 
 def _size(layout: Layout) -> int:

@@ -17,7 +17,7 @@ from fl.metrics.unit_influence import Influence
 from fl.protocol.operations import INTERVALS
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
-from fl.queries.evaluation import ModelQuery, quotient
+from fl.queries.evaluation import ModelQuery, quotient, subject_of
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digit_array, digits_of, fixed_point, number_of
 from fl.queries.observation import OTHER_EXAMPLES, Observation, StoredInfluences, observe
 from fl.tasks.base import Site, Task
@@ -98,7 +98,7 @@ class SquaredInfluences(ModelQuery):
     @property
     def subjects(self) -> tuple[str, ...]:
         """Both models, because the answer is about both."""
-        return tuple(f"model {digest[:16]}" for digest in (self.model, self.other) if digest)
+        return tuple(subject_of(digest, is_test=self.is_test) for digest in (self.model, self.other) if digest)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         evaluate = functools.partial(self.evaluate, task, site, training, model, self.asked)

@@ -15,7 +15,7 @@ from fl.protocol.contributors import Part
 from fl.protocol.operations import PLACEMENTS
 from fl.queries import suppression
 from fl.queries.base import HEAD
-from fl.queries.evaluation import ModelQuery
+from fl.queries.evaluation import ModelQuery, subject_of
 from fl.queries.intervals import Reader, Writer, check_totals
 from fl.queries.limbs import FLOAT_SUM
 from fl.tasks.base import Site, Task
@@ -45,7 +45,7 @@ class MeanPlacements(ModelQuery):
     @property
     def subjects(self) -> tuple[str, ...]:
         """The model, as for its evaluation."""
-        return (f"model {self.model[:16]}",)
+        return (subject_of(self.model, is_test=self.is_test),)
 
     @property
     def parts(self) -> Sequence[Part[int]]:

@@ -28,7 +28,7 @@ DATA = "the site's data"
 ROW_COUNT = "the number of rows"
 """The subject of a pipeline's check for new data. It is refused instead of held, because the pipeline then trains."""
 
-_CURRENT_SUBJECT = re.compile(rf"{DATA}( of .*)?|(the vote on )?model [0-9a-f]{{16}}", re.DOTALL)
+_CURRENT_SUBJECT = re.compile(rf"{DATA}( of .*)?|(the (vote on|test of) )?model [0-9a-f]{{16}}", re.DOTALL)
 """Any other subject in a ledger is a column name, as a run file spelled it. It keeps counting against differencing."""
 
 

@@ -23,6 +23,7 @@ from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
 from fl.metrics import decisions, estimates, example_parts, pooled, reported_name, score_bins, selection, unit_influence
 from fl.metrics.estimates import LocalComparison, MetricEstimate, Units, Variance, finite
+from fl.metrics.operating_point import OperatingPoint
 from fl.metrics.unit_influence import Influence
 from fl.protocol.operations import CompareBaseline, Selection, TrainBaseline
 from fl.queries import suppression
@@ -127,10 +128,13 @@ def _train(job: WorkerJob, operation: TrainBaseline, section: BaselineSection) -
     if section.rounds in (operation.through, progress.round):
         arrays = progress.best_arrays or progress.arrays
         site.state.save_result(RESULT, arrays)
-        save_description(job.task, site, training, is_baseline=True)
         facts = {"initial_model": initial_model, "rounds": section.rounds, "chosen_round": progress.best_round or None}
         alone = local_baseline.alone(site, training, num_rounds, progress)
-        _measure(job, operation, arrays, alone, training, facts).save(site.state)
+        point = _own_point(job, arrays, alone, training, operation.threshold_for) if operation.threshold_for else None
+        threshold = point.threshold if point else None
+        training = _for_threshold(training, threshold)
+        save_description(job.task, site, training, is_baseline=True, point=point)
+        _measure(job, operation, arrays, alone, training, {**facts, "threshold": threshold}).save(site.state)
     return progress.num_examples
 
 
@@ -146,17 +150,20 @@ def _validate(job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConf
     return value if rule.direction == "higher" else -value
 
 
-def _own_threshold(
+def _own_point(
     job: WorkerJob, arrays: Arrays, site: Site, training: TrainingConfig, threshold_for: Mapping[str, float]
-) -> float | None:
+) -> OperatingPoint | None:
     """Read a local model's threshold from the site's validation scores; ``None`` if they lack the class."""
     ((metric, target),) = threshold_for.items()
     with use_site(site), example_parts.collecting(wants_values=False) as examples:
         examples.wants_scores = True
-        evaluate(job.task, arrays, site, dataclasses.replace(training, metrics=("auroc",)))
+        result = evaluate(job.task, arrays, site, dataclasses.replace(training, metrics=("auroc",)))
     label = decisions.class_of(metric)
     scores = [decisions.binary_scores(scores_NC)[labels_N == label] for scores_NC, labels_N in examples.scores]
-    return decisions.from_scores(metric, target, np.concatenate([np.empty(0), *scores]))
+    threshold = decisions.from_scores(metric, target, np.concatenate([np.empty(0), *scores]))
+    if threshold is None:
+        return None
+    return OperatingPoint.chosen(threshold, metric, target, is_log_odds=not result.has_own_scores)
 
 
 def _measure(
@@ -168,12 +175,9 @@ def _measure(
     facts: Mapping[str, Any],
 ) -> StoredInfluences:
     """Evaluate the chosen local model as the federated one will be, but at its own threshold."""
-    threshold = None
-    if operation.threshold_for:
-        threshold = _own_threshold(job, arrays, site, training, operation.threshold_for)
-    training = _for_threshold(training, threshold)
+    threshold = facts["threshold"]
     observation = _observe(job, arrays, site._for_final_test() if operation.has_test else site, training, threshold)
-    facts = {**facts, **_facts(observation), "threshold": threshold}
+    facts = {**facts, **_facts(observation)}
     if operation.threshold_for and threshold is None:
         facts["metrics"] |= dict.fromkeys(("accuracy", *pooled.NEED_COUNTS))
     influences = _own_influences(observation, training.metrics or ())

@@ -296,7 +296,9 @@ class Analytics:
         """
         online = self._exchange.online()
         asked = sorted(online) if asked is None else asked
-        answers.without |= {site: "is not online" for site in self._config.round.sites if site not in online}
+        answers.without |= dict.fromkeys(
+            sorted(set(self._config.round.sites).difference(online, self._exchange.external)), "is not online"
+        )
         section = self._config.measure
         with_counts = bool(section and section.counts in (None, "exact") and not (self._config.secagg or section.on))
         operation = CheckData(with_counts=with_counts) if needs else Ping()

@@ -10,11 +10,9 @@ import dataclasses
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
-
-import numpy as np
 
 from fl.aggregation.aggregator import Sum
+from fl.arrays import F64
 from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import events
@@ -56,7 +54,7 @@ class _Progress:
 class _Threshold(Workflow[_Progress]):
     first: Evaluation
     file: Path
-    metric: Any
+    metric: str
     target: float
 
     def start(self) -> _Progress:
@@ -79,7 +77,7 @@ class _Threshold(Workflow[_Progress]):
         check = Evaluation(model=query.model, metrics=(), asked=decisions.METRICS, classes=2, threshold=point.threshold)
         return _Progress(query=check, point=point)
 
-    def _counts(self, sums: pooled.Sums) -> Any:
+    def _counts(self, sums: pooled.Sums) -> F64:
         return pooled.histograms(sums)[1][1 - decisions.class_of(self.metric)]
 
     def _check(self, sums: pooled.Sums, total: Sum) -> None:
@@ -102,5 +100,4 @@ class _Threshold(Workflow[_Progress]):
         threshold = decisions.from_histogram(self.metric, self.target, self._counts(sums), edges_E, is_merged=is_merged)
         if threshold is None:
             raise RunError(f"no finite threshold gives a {self.metric} of {self.target:g}")
-        probability = None if sums.get(pooled.OWN_SCORES) else float(pooled.risks_of(np.array(threshold)))
-        return OperatingPoint(threshold=threshold, probability=probability, metric=self.metric, target=self.target)
+        return OperatingPoint.chosen(threshold, self.metric, self.target, is_log_odds=not sums.get(pooled.OWN_SCORES))

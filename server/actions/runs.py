@@ -249,6 +249,7 @@ class RunActions:
         if config.measure and config.measure.models:
             with self._context.store.read() as session:
                 selected = selected_sites(session, config.run.dataset, project, config.round.sites)
+            selected = tuple(site for site in selected if site not in (config.evaluation.external_sites or ()))
             measure = dataclasses.replace(config.measure, selected_sites=selected or None)
             config = dataclasses.replace(config, measure=measure)
         if config.run.dataset:
@@ -267,7 +268,7 @@ class RunActions:
         if external or (config.has_masked_sums and not config.round.sites):
             with self._context.store.read() as session:
                 offering = selected_sites(session, config.run.dataset, project, ())
-            if absent := next((site for site in external if site not in offering), None):
+            if not config.measure and (absent := next((site for site in external if site not in offering), None)):
                 raise ConfigError(
                     f"evaluation.external_sites names {absent}, but no such site offers the run's dataset",
                     hint="fl site list",

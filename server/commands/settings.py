@@ -25,6 +25,7 @@ def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) ->
     task, written = outline(config, path), written_of(config)
     ineffective_keys.check_strategy(config, task)
     ineffective_keys.with_task_directions(config, task)  # refuses a best_by without a direction
+    ineffective_keys.with_task_study(config, task)  # and a final test without a set
     lines = [f"note: {note}"] if (note := privacy_defaults.describe(config.to_dict(), written)) else []
     if explains_defaults:
         lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]

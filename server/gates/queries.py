@@ -89,7 +89,7 @@ def as_query(
 
     It keeps how sites read, split and protect their data, and how long they may take. How rounds select sites and
     aggregate updates does not apply, and could conflict with the query's ``[secagg]``. The settings to keep are listed,
-    so that a new training setting is not inherited.
+    so that a new training setting is not inherited. The run's external sites stay out, unless ``sites`` has only them.
 
     An ``unattended`` query waits for sites and their training windows as the training run would, and needs its quorum.
     """
@@ -103,6 +103,7 @@ def as_query(
         deadline_min_s=trained.deadline_min_s,
         deadline_max_s=trained.deadline_max_s,
     )
+    external = () if measure.on == "external" else config.evaluation.external_sites or ()
     if unattended:
         # With open_for_s, the sites' training windows need not overlap, so a query may never reach a quorum.
         min_online, quorum = (1, 1) if trained.open_for_s else (trained.min_online, trained.quorum)
@@ -122,6 +123,7 @@ def as_query(
             split=config.evaluation.split,
             directions=config.evaluation.directions,
             final_test=config.evaluation.final_test if measure.on else None,
+            external_sites=None if set(sites) and set(sites) <= set(external) else external,
             group_name=config.evaluation.group_name,
         ),
         holdout=config.holdout,
@@ -189,7 +191,6 @@ def model_query(
     )
     if sites is None:  # another dataset is usually at other sites
         sites = config.round.sites if scope.dataset in (None, config.run.dataset) else ()
-        sites = [site for site in sites if site not in (config.evaluation.external_sites or ())]
     verb = "vote" if question == "vote" else "evaluate"
     title = "-".join([verb, *(str(model.row.number or f"round-{model.row.round}") for model in models)])
     config = journals.with_study(config, scope.dataset, scope.purpose)

@@ -219,3 +219,10 @@ def test_a_conflict_is_refused(tables, problem):
 def test_a_final_test_needs_a_set_of_its_own():
     with pytest.raises(ConfigError, match="no test set apart from its evaluation set"):
         fl.simulate({"task": {"name": "digits"}, "evaluation": {"final_test": True}}, sites=2, rounds=1)
+
+
+def test_the_rehearsal_finds_a_test_that_fails(tmp_path, capsys):
+    script = studies.SCRIPT.replace('measure("test")', 'measure("tset")')
+    file = studies.write_project(tmp_path, script)
+    assert cli.run(["run", "check", str(file), "--data", str(tmp_path / "sites/north")]) != 0
+    assert "the final test failed" in " ".join("".join(capsys.readouterr()).split())

@@ -33,7 +33,8 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     named = run_file.get("round", {}).get("sites")
     if (kind := kind_of(run_file)).has_result:
         is_sampled = repr(run_file[kind.table].get("cohort") or 1.0) != "1.0"  # the integer 1 is a count
-        return _of_query(state, journal, [] if is_sampled else named or expected_sites.load(journal))
+        expected = set(named or expected_sites.load(journal)).difference(external_sites(run_file))
+        return _of_query(state, journal, [] if is_sampled else sorted(expected))
     found = state.training if state.training.selected or not state.queries.selected else state.queries
     privacy = run_file.get("privacy") or {}
     takes_turns = privacy.get("rounds_each") and privacy.get("protects") == "site"  # cohorts then omit online sites

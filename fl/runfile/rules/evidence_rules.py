@@ -17,7 +17,7 @@ def evaluation_for(config: Mapping[str, Any]) -> EvaluationConfig:
     """Return a run's ``[evaluation]`` with the keys that others imply, given the fields of a ``RunConfig``."""
     evaluation: EvaluationConfig = config["evaluation"]
     if config["measure"]:
-        return dataclasses.replace(evaluation, threshold_for=None, external_sites=None)
+        return dataclasses.replace(evaluation, threshold_for=None)
     if evaluation.final_test is None and config["holdout"] and config["holdout"].validation:
         evaluation = dataclasses.replace(evaluation, final_test=True)
     if evaluation.intervals is None and any(getattr(evaluation, key) for key in _STUDY_KEYS):

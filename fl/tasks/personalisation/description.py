@@ -13,6 +13,7 @@ from fl.config import load, to_dict
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
+from fl.metrics.operating_point import OperatingPoint, of_header
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
@@ -36,6 +37,9 @@ class Description:
     is_baseline: bool = False
     """Whether the site has trained the model alone, for ``[baseline]``."""
 
+    operating_point: OperatingPoint | None = None
+    """That of such a model, if its run has ``evaluation.threshold_for``."""
+
     @property
     def method(self) -> str:
         """The personalisation method, or ``baseline``."""
@@ -44,7 +48,9 @@ class Description:
         return self.training.personalisation.method if self.training.personalisation else "local tensors"
 
 
-def save_description(task: Task, site: Site, training: TrainingConfig, *, is_baseline: bool = False) -> None:
+def save_description(
+    task: Task, site: Site, training: TrainingConfig, *, is_baseline: bool = False, point: OperatingPoint | None = None
+) -> None:
     """Save the description among the results of the site's state."""
     task = getattr(task.model, "__self__", task)  # the simulator may wrap a task to poison its data
     path = f"{type(task).__module__}:{type(task).__qualname__}"
@@ -57,6 +63,7 @@ def save_description(task: Task, site: Site, training: TrainingConfig, *, is_bas
         "columns": site.task.encode(),
         "access": site.access.encode(),
         "is_baseline": is_baseline,
+        **(point.as_header() if point else {}),
     }
     arrays = {"json": np.frombuffer(json.dumps(fields, default=str).encode(), np.uint8)}
     site.state.save_result(RESULT, arrays if site.examples is None else {**arrays, "examples": site.examples})
@@ -76,7 +83,13 @@ def read_description(state: SiteState) -> Description | None:
         )
         task = {**fields["task"], "name": str(fields["task"]["name"])}
         training = load(TrainingConfig, fields["training"], table="training")
-        return Description(task=task, training=training, site=site, is_baseline=bool(fields.get("is_baseline")))
+        return Description(
+            task=task,
+            training=training,
+            site=site,
+            is_baseline=bool(fields.get("is_baseline")),
+            operating_point=of_header(fields),
+        )
     except (KeyError, TypeError, ValueError, RecursionError, ConfigError):
         return None
 

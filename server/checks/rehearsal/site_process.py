@@ -21,11 +21,14 @@ from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.policy.owner_policy import OPEN
 from fl.projects.script import OWN_VALUES, POOLED, is_script
-from fl.protocol.operations import IS_IDLE, Evaluate, Initialise, Operation, Train
+from fl.protocol.operations import IS_IDLE, Evaluate, Initialise, Operation, RunQuery, Train
 from fl.protocol.port import Reply, Request
 from fl.protocol.site_state import StateRef
+from fl.queries import Evaluation
 from fl.queries.statistics import Moments
 from fl.runfile import DataSection, options
+from fl.runfile.ineffective_keys import with_task_study
+from fl.secagg.vectors import vector_digest
 from fl.system.current_task.task_process import TaskProcess, described_as
 from fl.system.standalone import fedfleet_refusals
 from fl.system.text import one_line
@@ -37,6 +40,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.keep_loaded.run import for_request
 from fl.tasks.runtime import work_directory
 from fl.tasks.trainer.selection import trainer_of
+from fl.tasks.user_code.outline import of_task
 from fl.worker.job import WorkerJob
 from fl.worker.state_store import DirectoryStore
 from fl.worker.worker import Worker
@@ -70,12 +74,14 @@ class _Session:
         may_stay = wants_to_stay and not self._config.privacy
         try:
             with described_as(TaskProcess(may_stay=may_stay)), data_warnings.collect() as warnings:
-                if not (order.models / INITIAL).exists():
+                if is_first := not (order.models / INITIAL).exists():
                     self._initialise()
                 for index, step in enumerate(() if order.is_per_example else order.steps):
                     if index and self._config.evaluation.sites_every:
                         self._evaluate(step)
                     self._train(step)
+                if is_first:
+                    self._test()
             self.outcome.warnings += [warning.message for warning in warnings]
             if order.describes_sets:
                 self._describe_sets(order.steps[-1])
@@ -186,6 +192,16 @@ class _Session:
             self._ask(Evaluate(), self._read(following.start), number=following.round - 1, seed=0)
         except Exception as err:  # a run continues too
             self.outcome.warnings.append(self._as_text(describe_error(err, self._bundle)))
+
+    def _test(self) -> None:
+        """Try a final test, whose failure a run would meet only after its last round."""
+        self._stage = "the final test"
+        task = for_request("rehearsal", self._create_task).task
+        if with_task_study(self._config, of_task(task)).evaluation.final_test:
+            arrays = self._read(INITIAL)
+            digest = vector_digest(vector_of(arrays)).hex()
+            query = Evaluation(model=digest, metrics=(), asked=self._config.training.metrics or (), is_test=True)
+            self._ask(RunQuery(query=query.to_options()), arrays, number=0, seed=0)
 
     def _describe_sets(self, step: Step) -> None:
         self._stage = "reading the data"

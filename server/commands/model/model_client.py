@@ -47,6 +47,8 @@ def evaluate(
     """
     first = find(client, references[0], scope.project)
     models = [first, *(find_baseline(client, reference, first, scope.project) for reference in references[1:])]
+    if on == "external":
+        _check_untrained(client, first, sites)
     found = _ask(client, "evaluation", models, sites, secagg, scope, intervals=intervals, on=on)
     check_has_examples(found)
     for entry in found["models"]:
@@ -57,6 +59,16 @@ def evaluate(
             if entry["sites"]
         }
     return models, found
+
+
+def _check_untrained(client: Client, model: ModelRow, sites: Sequence[str]) -> None:
+    """Refuse to test a model on all examples of a site at which its run, or that of an ancestor, has trained."""
+    for site in sites:
+        if any(found.run == model.run for found in client.derived(site=site).models):
+            raise ConfigError(
+                f"{site} has trained {queries.label_of(model)}, so it is no external site",
+                hint=f"use --sites {site} --no-secagg, which evaluates on its held-out examples",
+            )
 
 
 def vote(

@@ -102,6 +102,7 @@ def with_fixed_cohort(config: RunConfig, sites: Sequence[str]) -> RunConfig:
     """Return a run in which every masked sum needs all of these sites."""
     if not config.secagg:
         return config
+    sites = [site for site in sites if site not in (config.evaluation.external_sites or ())]
     rounds = dataclasses.replace(config.round, sites=tuple(sites), min_online=len(sites), quorum=len(sites))
     secagg = dataclasses.replace(config.secagg, max_dropout_fraction=0.0)
     data = config.data and dataclasses.replace(config.data, cohort=1.0)
