@@ -109,6 +109,8 @@ class Baseline:
     rounds: int
     is_selected: bool | None = None
     """Whether each site's validation chose its model among those rounds."""
+    has_own_values: bool | None = None
+    """Whether the local models have their sites' own values in place of a script's pooled ones."""
     units: Units | None = None
     metrics: dict[str, LocalComparison] = dataclasses.field(default_factory=dict)
     """The means over the sites, weighted by their evaluation rows."""

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from fl import console
 from fl.config.run_kinds import kind_of
 from fl.errors import RunError
+from fl.metrics import requested_name
 from fl.metrics.diagnostic import Tables
 from fl.metrics.estimates import Evidence
 from fl.metrics.pooled import WITHHELD_CAUSES
@@ -187,8 +188,14 @@ class RunSummary:
 
     @property
     def invalid(self) -> dict[str, str]:
-        """The undefined metrics, except those that the owners' ``data.min_cell`` withholds, which are warnings."""
-        return {name: cause for name, cause in self.undefined.items() if cause not in WITHHELD_CAUSES}
+        """The undefined metrics, except those that the owners' ``data.min_cell`` withholds, which are warnings.
+
+        A validation set may lack a class that the final test has, as for an alarm.
+        """
+        table = self.evidence.intervals.models if self.evidence and self.evidence.is_test else ()
+        tested = {requested_name(name) for model in table for name, it in model.items() if it.value is not None}
+        undefined = {name: cause for name, cause in self.undefined.items() if requested_name(name) not in tested}
+        return {name: cause for name, cause in undefined.items() if cause not in WITHHELD_CAUSES}
 
     def check_metrics(self, run: str, not_finite: Iterable[str], *, as_json: bool) -> None:
         """Exit with status 1 if a metric of a completed run's last evaluation has no value.

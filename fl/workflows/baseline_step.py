@@ -23,6 +23,7 @@ from fl.journal.best_round import chosen_round, described_round
 from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, direction_of, estimates, pooled, unit_influence
 from fl.metrics.estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
+from fl.projects.script import POOLED
 from fl.protocol.operations import CompareBaseline, Operation, Selection, TrainBaseline
 from fl.protocol.port import Reply
 from fl.queries.baseline_comparison import SiteDifferences
@@ -77,7 +78,10 @@ def num_rounds(config: RunConfig, state: RunState) -> int:
 def without_sums(config: RunConfig, state: RunState, cause: str) -> Baseline:
     """Return the result of a run whose centre learns nothing of the comparisons."""
     return Baseline(
-        rounds=num_rounds(config, state), is_selected=bool(selection_of(config, state)) or None, cause=cause
+        rounds=num_rounds(config, state),
+        is_selected=bool(selection_of(config, state)) or None,
+        has_own_values=bool(state.measured and POOLED in state.measured.agreed) or None,
+        cause=cause,
     )
 
 

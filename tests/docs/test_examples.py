@@ -36,7 +36,7 @@ at the centre, or at the sites if the centre has no data. Chance is 0.1, 0.1, 0.
 
 def test_every_example_is_run():
     elsewhere = {"text", "backbone", "lifecycle", "kubeflow", "study", "sensors", "segmentation", "monai_3d", "script"}
-    elsewhere.add("heart")
+    elsewhere |= {"alarms", "heart"}
     assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, *elsewhere}
 
 

@@ -159,6 +159,8 @@ def baseline_notes(baseline: Baseline) -> list[str]:
     ]
     if baseline.is_selected:
         notes.append("each site chose its own model's round by the same rule")
+    if baseline.has_own_values:
+        notes.append("each local model has its site's own pooled values, so a metric in their unit is not comparable")
     if baseline.without:
         notes.append(f"there is no local model at {formatting.names(baseline.without, MAX_NAMED_SITES)}")
     if any(

@@ -45,7 +45,9 @@ from fl.tasks.trainer.output_capture import loss_and_outputs
 from fl.tasks.trainer.parameters import load_model
 
 
-def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any]) -> Exported:
+def export_task(
+    task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any], point: OperatingPoint | None = None
+) -> Exported:
     """Export a task's model, and replace ``out`` atomically. No site's data is read.
 
     The same arguments give the same bytes, with the same libraries on the same kind of CPU.
@@ -56,13 +58,14 @@ def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Ma
         out: The ONNX file.
         name: The task's name in the run file.
         lineage: The manifest's lineage.
+        point: The model's operating point.
 
     Raises:
         InputError: If the model cannot be exported, or the file fails its verification.
         StorageError: If the file cannot be written.
     """
     task.check_export()
-    return export(task, task.serving_module, arrays, out, name, lineage)
+    return export(task, task.serving_module, arrays, out, name, lineage, point)
 
 
 def export(
