@@ -96,7 +96,7 @@ def test_a_model_that_sites_could_not_evaluate_as_it_was_trained_is_refused(fl, 
 
 
 @pytest.mark.extended
-def test_a_script_gets_the_supplied_values_from_pooled(fl, centre, tmp_path):
+def test_a_script_gets_the_supplied_values_from_pooled_and_is_released(fl, centre, tmp_path):
     values = {"fill": {"median": [50, 0, 0]}, "scale": {"mean": [60, 0, 0], "std": [10, 1, 1]}}
     run_file = 'task = { name = "train.py", arguments = "{data}" }'
     write(tmp_path, {"code/train.py": TABLE, "code/run.toml": run_file, "pooled.json": json.dumps(values)})
@@ -108,3 +108,9 @@ def test_a_script_gets_the_supplied_values_from_pooled(fl, centre, tmp_path):
     assert status == 0, err
     found = predict.load("m.onnx").predict({"age": [None, 80], "crp": [1, 1], "sodium": [1, 1]})["probability_ill"]
     np.testing.assert_allclose(found, 1 / (1 + np.exp(-np.tanh([-1, 2]))), atol=1e-6)
+
+    assert fl("model", "promote", 1, "best")[0] == fl("model", "key", "release.key")[0] == 0
+    release = "model release best --key release.key --code code --data sample --detach"
+    status, _, err = fl(*release.split())
+    assert status == 0, err
+    assert centre.api.has_artifact("best", predict.load("m.onnx").digest)
