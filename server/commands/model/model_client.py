@@ -64,7 +64,7 @@ def evaluate(
 def _check_untrained(client: Client, model: ModelRow, sites: Sequence[str]) -> None:
     """Refuse to test a model on all examples of a site at which its run, or that of an ancestor, has trained."""
     for site in sites:
-        if any(found.run == model.run for found in client.derived(site=site).models):
+        if any(found.model.run == model.run for found in client.derived(site=site).models):
             raise ConfigError(
                 f"{site} has trained {queries.label_of(model)}, so it is no external site",
                 hint=f"use --sites {site} --no-secagg, which evaluates on its held-out examples",
