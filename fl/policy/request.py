@@ -24,6 +24,8 @@ GENERAL_QUERIES = (
     "moments",
     "refinement",
     "row-count",
+    "pooled values",
+    "pooled quantiles",
     "evaluation",
     *INTERVAL_QUERIES,
     "vote",
