@@ -99,8 +99,14 @@ FIELDS: Mapping[str, str] = {
     "message_type": "Flower's type of the message",
     "metric": "the metric whose lack of improvement stopped the run",
     "auroc": "the AUROC, corrected for merged score bins",
+    "findings": "by site, the [trial's](trial.md) finding",
+    "is_passed": "whether the run may begin",
+    "operating_point": "the `threshold` on the score, its `probability`, and the `metric` with its `target` and the "
+    "`achieved` value",
+    "result": "the `rows`, `intervals` and `confusion_matrix` of an external site",
     "patience": "`evaluation.patience`",
-    "evidence": "`round`, `sites`, `intervals`, `roc_curve`, `calibration_curve`, `curve_rows` and `baseline`; an "
+    "evidence": "`round`, `sites`, `intervals`, `roc_curve`, `calibration_curve`, `curve_rows` and `baseline`; where "
+    "they apply also `is_test`, `chosen_by`, `operating_point` and `confusion_matrix`; an "
     "estimate has `value`, `lower`, `upper`, `standard_error`, `p_value`, and a `cause` if it has no interval",
     "method": "`personalisation.method`, or `local` for a task's own local tensors",
     "metrics": "means over the examples, by name",

@@ -271,7 +271,7 @@ class RunActions:
             if not config.measure and (absent := next((site for site in external if site not in offering), None)):
                 raise ConfigError(
                     f"evaluation.external_sites names {absent}, but no such site offers the run's dataset",
-                    hint="fl site list",
+                    hint="fl server site list",
                     key="evaluation.external_sites",
                 )
         if config.has_masked_sums and not config.round.sites:
