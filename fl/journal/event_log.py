@@ -45,7 +45,7 @@ from fl.arrays import ArrayFile
 from fl.config import to_dict
 from fl.config.fields import is_required
 from fl.config.run_kinds import APP, kind_of
-from fl.errors import JournalError, StorageError
+from fl.errors import ConfigError, JournalError, StorageError
 from fl.journal import events, stored_paths
 from fl.journal.environment import environment
 from fl.journal.events import Event
@@ -71,7 +71,7 @@ OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "guarantee", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
     "local_tensors", "next_clips", "weight_cap", "transfer_s", "evaluation_rows", "failed_evaluations", "is_idle",
-    "count", "study", "studies",
+    "count", "study", "studies", "operating_point",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 
@@ -331,25 +331,30 @@ class Reader:
         except OSError as err:
             raise _not_a_journal(self.path.parent, f"cannot read {self.path.name}: {err.strerror}") from err
         records: list[Record] = []
-        start = 0
+        start, seq, check = 0, self.seq, self.check  # an error leaves the reader where it was, so no line is skipped
         while (end := content.find(b"\n", start)) >= 0:
             line = content[start:end]
-            if self.seq == 0:
+            if seq == 0:
                 _refuse_newer(self.path, line)
-            fields = decode_line(line, self.seq, self.check)
+            fields = decode_line(line, seq, check)
             if fields is None:
                 if content.find(b"\n", end + 1) >= 0 and not _is_torn_group(content[start:]):
                     raise JournalError(
-                        f"{self.path} line {self.seq + 1} is damaged: its checksum does not match",
+                        f"{self.path} line {seq + 1} is damaged: its checksum does not match",
                         hint="restore the journal from a backup; a crash cannot cause this damage",
                         code="journal_damaged",
                     )
                 break
-            self.check = fields.pop("check")
-            self.seq += 1
-            self.offset += end + 1 - start
-            records.append(_record(fields))
+            check = fields.pop("check")
+            seq += 1
+            try:
+                records.append(_record(fields))
+            except ConfigError as err:
+                problem = f"{self.path} line {seq} is invalid: {err.message}"
+                raise JournalError(problem, hint="it may be from a newer version of fedfleet") from err
             start = end + 1
+        self.seq, self.check = seq, check
+        self.offset += start
         self.torn_bytes = len(content) - start
         return records
 

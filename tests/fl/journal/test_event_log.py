@@ -288,3 +288,13 @@ def test_unwritten_blocks_are_a_torn_tail_only_in_the_last_group_commit(copied, 
     else:
         with pytest.raises(JournalError, match=f"line {len(before) + 1} is damaged"):
             read(directory)
+
+
+def test_a_reader_skips_no_line_after_an_invalid_one(tmp_path: Path) -> None:
+    directory = unfinished(tmp_path / "run")
+    with Journal(directory) as journal:
+        journal.append(events.ThresholdChosen(round=1, cause=None))
+    reader = Reader(directory)
+    for _ in range(2):
+        with pytest.raises(JournalError, match=r"line \d+ is invalid"):
+            reader.more()

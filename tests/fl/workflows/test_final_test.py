@@ -7,6 +7,7 @@ import pytest
 from safetensors import safe_open
 
 from fl.journal.checkpoint import model_path
+from fl.journal.event_log import load_state
 from fl.metrics import operating_point
 from fl.protocol.port import Failure
 from fl.report.summary import summarise
@@ -103,7 +104,8 @@ def test_without_positive_cases_there_is_no_threshold(tmp_path, tables):
     for frame in frames.values():
         frame.loc[frame["set"] == "train", "ill"] = "no"
     run = federation(tmp_path, frames, baseline=None, data=None, **tables)
-    state = run.run()
+    run.run()
+    state = load_state(run.journal)
     assert "the model has no threshold: the validation sets have no positive case" in state.warnings
     assert header_of(run, state.result_round) is None
     assert "the threshold" in summarise(state, run.config.to_dict(), run.journal).lacking
