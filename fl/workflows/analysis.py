@@ -316,7 +316,6 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     exchange.is_fitting = True
     analytics = Analytics(exchange, config, credentials, linger_s=None)
     runner = FixedCohortRunner(analytics.aggregator, WORKFLOW, section.quorum)
-    exchange.use_split(data_checks.effective(config.analysis_split(), is_private=bool(config.privacy)), None)
     fit_options = analyses.FitOptions(confidence=section.confidence, min_cell=section.min_cell, seed=config.run.seed)
     fit = hashlib.sha256(f"{state.run_id} {state.failures}".encode()).hexdigest()[:32]
     workflow = FitAnalysis(task, fit_options, fit)

@@ -89,6 +89,16 @@ class Participation:
         return {site: min_cell for site, min_cell in reported.items() if isinstance(min_cell, int) and min_cell > 1}
 
 
+def choose_split(exchange: Exchange, config: RunConfig) -> None:
+    """Set the split of a run file's ``[measure]``. Already the data check must find the right files and rows."""
+    assert config.measure
+    model = next(map(Path, config.measure.models), None)
+    if model or config.holdout:
+        split = _query_split(config, _split_of(model) if model else data_checks.HASH)
+        if not holdout_of(split).is_default:
+            exchange.use_split(split, data_checks.Lineage.of(model) if model else None)
+
+
 def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
     """Run the query of a run file's ``[measure]``, and journal the result.
 
@@ -102,10 +112,6 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     assert section
     linger_s = LINGER_S if config.round.linger_s is None else config.round.linger_s
     analytics = Analytics(exchange, config, credentials, linger_s=linger_s)
-    if section.models or config.holdout:  # already the data check must find the right files and rows
-        split = _query_split(config, _split_of(Path(section.models[0])) if section.models else data_checks.HASH)
-        if not holdout_of(split).is_default:
-            exchange.use_split(split, data_checks.Lineage.of(Path(section.models[0])) if section.models else None)
 
     def choose() -> Sequence[str]:
         await_any_site(exchange)

@@ -90,6 +90,7 @@ class BaseEngine(abc.ABC):
         self._recover()
         self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
         try:
+            self._choose_split()
             self.preflight()
             self._execute()
         except SuspendedError:
@@ -103,6 +104,10 @@ class BaseEngine(abc.ABC):
             raise
         self._end("completed", self._finish())
         return self.state
+
+    @abc.abstractmethod
+    def _choose_split(self) -> None:
+        """Set the sites' split before any request, because an owner's approval binds its holdout."""
 
     @abc.abstractmethod
     def _execute(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from fl.aggregation import data_checks
 from fl.config.run_kinds import ANALYSIS, EVALUATION, QUERY, RunKind
 from fl.errors import InputError, RunError
 from fl.system.text import counted
@@ -15,6 +16,10 @@ from fl.workflows.value_checks import ValueChecks
 
 class QueryEngine(BaseEngine):
     """Runs the federated analytics query of ``[measure]``."""
+
+    def _choose_split(self) -> None:
+        if not self.state.measured:  # its models may be gone otherwise
+            analytics.choose_split(self.exchange, self.config)
 
     def _execute(self) -> None:
         if self.config.measure and not self.config.measure.models:
@@ -30,6 +35,10 @@ class QueryEngine(BaseEngine):
 
 class AnalysisEngine(BaseEngine):
     """Fits an analysis."""
+
+    def _choose_split(self) -> None:
+        method = data_checks.effective(self.config.analysis_split(), is_private=bool(self.config.privacy))
+        self.exchange.use_split(method, None)
 
     def _execute(self) -> None:
         from fl.workflows.analysis import run_analysis  # imports the table readers, which other runs do not need

@@ -126,7 +126,6 @@ class Engine(BaseEngine):
     def _execute(self) -> None:
         checkpoint.check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
-        self._choose_split()
         if not self.state.committed_rounds:
             external_step.announce(self.exchange, self.config)
         self._standardise()
