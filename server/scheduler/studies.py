@@ -9,12 +9,13 @@ from pathlib import PurePath
 from typing import Any
 
 from sqlalchemy import select
+from sqlalchemy.orm import Session
 
 from fl.config.run_kinds import external_sites
 from fl.protocol import protection
 from fl.protocol.study import FOR_AUROC, Study
 from server.scheduler.states import ACTIVE
-from server.store import Store, model_parents
+from server.store import Store, model_files, model_parents
 from server.store.tables import Run
 
 
@@ -48,21 +49,23 @@ def study_of(store: Store, flower_run: int, site: str = "") -> Study | None:
             intervals=_further_sums(tables),
             baseline="requested" if has_baseline else "",
         )
-    if model := _tested_at(site, study.run, tables):
+        model = _tested_at(session, site, run.name, tables)
+    if model:
         unmasked = protection.declared({**tables, "secagg": False})
         return dataclasses.replace(study, only_tests=model, protection=unmasked, baseline="")
     return study
 
 
-def _tested_at(site: str, run: str, tables: Mapping[str, Any]) -> str:
+def _tested_at(session: Session, site: str, run: str, tables: Mapping[str, Any]) -> str:
     """Return ``Study.only_tests`` for a run file."""
     measure = tables.get("measure") or {}
     if measure.get("on") != "external":
         return f"the one that run {run} chooses" if site in external_sites(tables) else ""
-    path = PurePath(measure["models"][0])
-    if path.stem.isdecimal():
-        return f"model {path.stem}"
-    return f"round {path.parent.name.lstrip('0')} of run {path.parent.parent.parent.name}"
+    path = measure["models"][0]
+    origin = model_files.origin_of(session, path)
+    if origin is None:  # it was deleted, and the query fails
+        return PurePath(path).name
+    return f"model {origin.model}" if origin.model else f"round {origin.round} of run {origin.run.name}"
 
 
 def _further_sums(tables: Mapping[str, Any]) -> str:

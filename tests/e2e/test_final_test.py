@@ -31,6 +31,7 @@ def centre(tmp_path_factory):
     centre = DefaultCentre(tmp_path_factory.mktemp("final-test"), sites=0)
     try:
         run = studies.RUN.replace("rounds = 30", "rounds = 12") + f"[round]\nsites = {json.dumps(SITES)}\n"
+        run += '[code]\nrequirements = ["numpy"]\n'  # whose check needs no approval of its own
         studies.write_project(centre.folder / "project", run=run)
         for site in (*SITES, EXTERNAL):
             shutil.copytree(centre.folder / "project/sites" / site, centre.folder / site / "data")
@@ -96,6 +97,6 @@ def test_the_registered_result_is_tested_again_at_its_threshold(centre, journal)
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
         asking = pool.submit(run, centre, "model", "evaluate", model, "--external", EXTERNAL)
-        assert approve(centre, EXTERNAL).scope.only_tests == f"round {state.evidence.round} of run {journal.name}"
+        assert approve(centre, EXTERNAL).scope.only_tests == f"model {model}"
         (found,) = asking.result()["models"]
     assert found["metrics"] == pytest.approx(values(state.external[EXTERNAL].intervals))

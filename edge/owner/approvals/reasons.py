@@ -69,7 +69,8 @@ def _gaps(entry: Entry) -> list[str]:
     for key in keys:
         kind, _, subject = key.partition(":")
         subjects[kind.partition(".")[0]].append(subject)
-    return [sentence.format(_quoted(subjects[kind])) for kind, sentence in _BY_KIND.items() if kind in subjects]
+    sentences = _BY_KIND | ({"holdout": "It tests a model on all records."} if entry.scope.only_tests else {})
+    return [sentence.format(_quoted(subjects[kind])) for kind, sentence in sentences.items() if kind in subjects]
 
 
 def _quoted(texts: Sequence[str]) -> str:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _INVALID = (FLError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 """Stored settings are untrusted, and need not be valid."""
 _COVERAGE = "An approval covers any number of runs with the same project, purpose and task settings, by any submitter."
+_ONE_MODEL = "An approval covers the test of one model."
 
 
 @dataclasses.dataclass
@@ -84,11 +85,16 @@ def build(
         plan.section(summary),
         study.disclosure(summary, people.inherent, evidence=study.evidence(entry, policy)),
         protection,
-        study.unbound(entry),
     ]
+    if not scope.only_tests:
+        request.append(study.unbound(entry))
     if scope.app:
         request[2:2] = execution.sections(
-            study_code.read_code(home, scope.app), home.site(), policy, is_app=scope.kind == "Flower app"
+            study_code.read_code(home, scope.app),
+            home.site(),
+            policy,
+            is_app=scope.kind == "Flower app",
+            trains=not scope.only_tests,
         )
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []
     if scope.base:
@@ -116,7 +122,7 @@ def build(
         findings += [warning(risk.sentence) for risk in people.risks]
         if policy_gaps.UNMASKED in need.items:
             findings.append(Statement(reasons.UNMASKED))
-        findings.append(_conclusion(findings, body, people, earlier))
+        findings.append(_conclusion(findings, body, people, earlier, _ONE_MODEL if scope.only_tests else _COVERAGE))
         start = [history.decisions(entry, earlier, policy)] if earlier else []
         return [*start, study.overview(summary, findings), *own_decisions, *body]
 
@@ -154,16 +160,20 @@ def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary, data
 
 
 def _conclusion(
-    findings: Sequence[Statement], body: Sequence[Section], people: People, earlier: Sequence[history.Earlier]
+    findings: Sequence[Statement],
+    body: Sequence[Section],
+    people: People,
+    earlier: Sequence[history.Earlier],
+    covers: str,
 ) -> Statement:
     further = sum(statement.is_warning for section in body for statement in section.statements)
     if further:
-        return Statement(f"The sections below have {counted(further, 'warning')}. {_COVERAGE}")
+        return Statement(f"The sections below have {counted(further, 'warning')}. {covers}")
     if findings or any(other.entry.is_blocked for other in earlier):
-        return Statement(_COVERAGE)
+        return Statement(covers)
     if any(count.not_counted for count in people.counts):
-        return Statement(f"This site could not check everything that may set people apart. {_COVERAGE}")
-    return Statement(f"This site's checks gave no warning. {_COVERAGE}")
+        return Statement(f"This site could not check everything that may set people apart. {covers}")
+    return Statement(f"This site's checks gave no warning. {covers}")
 
 
 def _fingerprint(entry: Entry, people: People, need: coverage.Need, earlier: Sequence[history.Earlier]) -> str:

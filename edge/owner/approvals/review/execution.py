@@ -21,6 +21,11 @@ _PLACEHOLDERS = {
     "site": "this site's name",
     "epochs": "the number of passes over the data in the whole run, which each run chooses",
 }
+_INITIAL_MODEL = (
+    "Unless a run brings its own initial model, it starts from the mean of the models that the script has built at "
+    "the sites. An unmasked run sends this site's own. Check that the script computes none of its values, such as "
+    "means, from the data."
+)
 _POOLED = (
     "Before the training, the site sends statistics of the arrays that the script passes to pooled: counts, sums, sums "
     "of squares and histograms, and the columns' names if all sites have the same. They are queries, so the policy's "
@@ -29,7 +34,9 @@ _POOLED = (
 )
 
 
-def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_app: bool) -> list[Section]:
+def sections(
+    files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_app: bool, trains: bool = True
+) -> list[Section]:
     """Return the section for a bundle. The site refuses a bundle that is invalid."""
     statements = [Statement(isolation.describe(site, policy), "Isolation")]
     listings = []
@@ -38,7 +45,9 @@ def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_a
         if project and project.script:
             command = script.command_of(project.script)
             statements += _about_script(command, site)
-            if script.calls_pooled(files):
+            if trains:
+                statements.append(warning(_INITIAL_MODEL))
+            if trains and script.calls_pooled(files):
                 statements.append(Statement(_POOLED, "Pooled values"))
             listings.append(Listing("Command", _command_lines(project.script["name"], command)))
         asks_for_work = app_settings.work_directory(signing.project_of(files)) if is_app else False
@@ -59,11 +68,6 @@ def _about_script(command: script.Command, site: SiteFile) -> Iterator[Statement
     yield warning(
         "The script states its number of examples. This site applies its minimum counts to that number, and cannot "
         "verify it."
-    )
-    yield warning(
-        "Unless a run brings its own initial model, it starts from the mean of the models that the script has built at "
-        "the sites. An unmasked run sends this site's own. Check that the script computes none of its values, such as "
-        "means, from the data."
     )
 
 

@@ -99,7 +99,9 @@ def data(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
             statements.append(Statement(" ".join(sentences), "Rows"))
     if summary.row_rule:
         statements.append(Statement(quote(summary.row_rule), "Missing values"))
-    if summary.holdout:
+    if summary.only_tests:
+        statements.append(Statement("all records", "Test set"))
+    elif summary.holdout:
         statements.append(Statement(f"chosen by {quote_all(_assignments(summary.holdout))}", "Test set"))
     return Section("data", "Which data is used", [*statements, *findings], origin=origin_of(summary))
 
