@@ -17,6 +17,7 @@ import numpy as np
 from fl.aggregation import ancestry, data_checks
 from fl.arrays import F64, ArrayFile
 from fl.config.run_kinds import TRAINING
+from fl.config.task_specs import spec_of
 from fl.errors import ConfigError, TaskError
 from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal
@@ -144,7 +145,8 @@ def _entry(name: str, given: Any) -> dict[str, Any]:
             values |= {key: np.array(given[key], np.float64) for key in names}
             shape = values[names[0]].shape
             shape = shape[1:] if statistic == "quantiles" and np.ndim(given.get("q", 0)) else shape
-            tables[statistic] = _Table(shape[:-1] if statistic == "counts" else shape, given.get("columns", ()))
+            shape = shape[:-1] if statistic == "counts" else shape
+            tables[statistic] = _Table(shape, given.get("columns", ()) if shape else ())
         call = fedfleet_script.PooledCall(name, tables, given.get("q"), given.get("classes"), None, 1)
     except KeyError as err:
         raise ConfigError(f"{problem}: {err.args[0]} is missing", hint=_CALL_HINT) from None
@@ -171,12 +173,13 @@ def _check_task(config: RunConfig, overrides: Mapping[str, Any], point: Operatin
         return
     task = registry.create(name, options(config.task))
     task = task.with_options(overrides) if overrides else task
-    if name == "tabular":
+    standardises = spec_of(config.task).standardises
+    if standardises:
         try:
             task.check_export()
         except TaskError:
             problem = "the model lacks the scale of a number, or the shares of a category whose gaps it fills"
             raise ConfigError(f"{problem}, so each site would use its own", hint=hint) from None
     classes = getattr(task, "classes", ())
-    if point and (name == "tabular" or classes) and len(classes) != 2:
+    if point and (standardises or classes) and len(classes) != 2:
         raise ConfigError(f"a threshold needs two classes, but task.classes has {len(classes)}", hint="leave it out")

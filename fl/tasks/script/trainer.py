@@ -80,7 +80,7 @@ class ScriptTrainer(Trainer):
         with self._script(site) as script:
             if not (script.description.has_evaluate or script.description.has_test):
                 return 0
-            is_test = not script.description.has_evaluate
+            is_test = script.description.has_test and (site._only_tests or not script.description.has_evaluate)
             shapes = script.description.shapes
             own_model = orders.weights_of(script.ask(Message({"kind": "weights"}))[0], shapes)
         header = {"kind": "evaluate", "settings": command.settings_of(training, site), "is_test": is_test}
