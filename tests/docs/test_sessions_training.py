@@ -5,6 +5,7 @@ import re
 import shutil
 import sys
 
+import numpy as np
 import pytest
 
 from fl import AnalysisResult
@@ -33,6 +34,17 @@ output = classifier(**tokens, labels=labels)
 print((output.logits.argmax(1) == labels).float().mean().item(), output.loss.item())
 """
 """Continues the tutorial: prints the accuracy and loss that peft gives the saved adapter on the centre's data."""
+BEFORE_EXPORT = """
+import sys, numpy, torch
+from fedfleet_script import pooled, rounds
+
+X = torch.tensor(numpy.load(sys.argv[1] + "/rows.npy"))
+y = (X[:, 0] > 60).long()
+model = torch.nn.Linear(3, 2)
+optimiser = torch.optim.SGD(model.parameters(), 0.5)
+validate = lambda: {"labels": y, "logits": logits(X)}
+"""
+EXPORT_STEP = "    optimiser.zero_grad(); torch.nn.functional.cross_entropy(logits(X), y).backward(); optimiser.step()"
 
 
 @pytest.mark.extended
@@ -205,3 +217,25 @@ def test_a_chat_model_is_fine_tuned_as_the_page_says(session):
     (command,) = [command for command, _ in steps(CHAT) if command.startswith("fl sim run")]
     shortened = session.prepare(f"{command} --set run.rounds=1 --set training.max_batches=1 --json")
     assert '"completed"' in shortened
+
+
+@pytest.mark.extended
+def test_a_script_is_exported_as_the_page_says(session):
+    page = "docs/how-to/export-a-script.md#export-to-onnx"
+    shown, _ = pages.fences(page, "python")
+    rows = np.random.default_rng(1).normal([60, 20, 140], [15, 8, 4], (4, 200, 3))
+    rows[:, ::9, 1] = np.nan
+    for folder, table in zip(("sites/a", "sites/b", "sites/c", "sample"), rows, strict=True):
+        (session.directory / folder).mkdir(parents=True)
+        np.save(session.directory / folder / "rows.npy", table)
+    (session.directory / "train.py").write_text(BEFORE_EXPORT + shown.replace("    ...", EXPORT_STEP))
+    run = 'run.rounds = 20\ntask = { name = "train.py", arguments = "{data}" }\npopulation.data = "sites"\n'
+    (session.directory / "run.toml").write_text(run)
+    (session.directory / "admissions.csv").write_text("age,crp,sodium\n30,,140\n90,20,140\n")
+    session.prepare("fl sim run run.toml --out run")
+    session.names[" 12 "] = " run "
+    session.follow(page)
+    assert re.findall(r"^\d,(\w+),", session.type("fl model predict model.onnx admissions.csv"), re.M) == [
+        "well",
+        "ill",
+    ]

@@ -70,7 +70,7 @@ def write_run_file(folder, config):
     """Write a run file that trains like ``config``, whose task must be ``digits``, but passes the gates."""
     shutil.copy(Path(__file__).with_name("gated_task.py"), folder)
     task = {**config["task"], "name": "gated_task:Gated"}
-    run = {"keep_loaded": False, **config.get("run", {})}  # the gate is in the reader
+    run = {"keep_loaded": False, "trial": False, **config.get("run", {})}  # the gate is in the reader
     if "privacy" in config and config.get("secagg") is False:  # no site may then send the model of custom code
         options = {key: value for key, value in task.items() if key != "name"}
         run["initial_model"] = str(folder / "initial.safetensors")

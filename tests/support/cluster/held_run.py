@@ -73,7 +73,7 @@ class HeldRun:
             stack.callback(self.gate.allow, self._rounds)
             task = self._tables["task"]
             task |= {"name": f"{TASKS.stem}:{task['name'].title()}", "gate": f"{OUTER}:{self.gate.server_address[1]}"}
-            self._tables["run"] |= {"name": "held", "rounds": self._rounds}
+            self._tables["run"] |= {"name": "held", "rounds": self._rounds, "trial": False}
             (self._folder / "held.toml").write_text(tomli_w.dumps(self._tables))
             shutil.copy(TASKS, self._folder)
             self._process = self._federation.start_fl(
