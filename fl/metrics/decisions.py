@@ -20,6 +20,9 @@ from fl.metrics.diagnostic import MATRIX, NPV, PPV
 METRICS = ("sensitivity", "specificity", PPV, NPV, MATRIX)
 """What every evaluation at a threshold reports."""
 
+_MARGIN, _MAX_MARGIN = 1e-5, 1e-3
+"""See ``with_margin``: as a share of the threshold, and at most of the range of the scores."""
+
 TWO_CLASSES = "a threshold needs a model with two classes"
 
 _threshold: contextvars.ContextVar[float | None] = contextvars.ContextVar("threshold", default=None)
@@ -106,6 +109,24 @@ def from_histogram(
     if is_merged and beyond != last:
         index = (last + beyond) // 2
     return float(inner_E[index]) if 0 <= index < len(inner_E) else None
+
+
+def with_margin(metric: str, threshold: float, span: float, *, is_log_odds: bool) -> float:
+    """Move a threshold off the scores that just reach the target, given the range of all scores.
+
+    Equal inputs give scores that differ by the rounding of float32, between batches and in an exported model. Without
+    a margin, that rounding would decide their label.
+    """
+    margin = min(_MARGIN * max(abs(threshold), is_log_odds), _MAX_MARGIN * span)
+    return threshold - margin if class_of(metric) else threshold + margin
+
+
+def span_of(counts_K: F64, edges_E: Sequence[float] | None) -> float:
+    """Return the range of a histogram's scores, as far as its edges show it."""
+    inner_E = score_bins.default_edges() if edges_E is None else np.asarray(edges_E)
+    occupied = np.flatnonzero(counts_K > 0)
+    lowest, highest = inner_E.take([occupied[0] - 1, occupied[-1]], mode="clip")
+    return float(highest - lowest)
 
 
 def _needed(target: float, count: int) -> int:

@@ -15,7 +15,7 @@ import numpy as np
 
 from fl.config import load, to_dict
 from fl.errors import ConfigError
-from fl.metrics import pooled
+from fl.metrics import decisions, pooled
 
 HEADER = "fedfleet.operating_point"
 """Key in the header of a model's file; its value is JSON."""
@@ -44,8 +44,9 @@ class OperatingPoint:
             raise ConfigError("the model's threshold is not finite", public=True)
 
     @classmethod
-    def chosen(cls, threshold: float, metric: str, target: float, *, is_log_odds: bool) -> OperatingPoint:
-        """Return the point of a threshold that was read for a target."""
+    def chosen(cls, threshold: float, metric: str, target: float, span: float, *, is_log_odds: bool) -> OperatingPoint:
+        """Return the point of a threshold that was read for a target, from scores whose range is ``span``."""
+        threshold = decisions.with_margin(metric, threshold, span, is_log_odds=is_log_odds)
         point = load(cls, {"threshold": threshold, "metric": metric, "target": target})
         return dataclasses.replace(
             point, probability=float(pooled.risks_of(np.array(threshold))) if is_log_odds else None

@@ -158,12 +158,15 @@ def _own_point(
     with use_site(site), example_parts.collecting(wants_values=False) as examples:
         examples.wants_scores = True
         result = evaluate(job.task, arrays, site, dataclasses.replace(training, metrics=("auroc",)))
-    label = decisions.class_of(metric)
-    scores = [decisions.binary_scores(scores_NC)[labels_N == label] for scores_NC, labels_N in examples.scores]
-    threshold = decisions.from_scores(metric, target, np.concatenate([np.empty(0), *scores]))
+    if not examples.scores:
+        return None
+    scores_N = np.concatenate([decisions.binary_scores(scores_NC) for scores_NC, _ in examples.scores])
+    labels_N = np.concatenate([labels_N for _, labels_N in examples.scores])
+    threshold = decisions.from_scores(metric, target, scores_N[labels_N == decisions.class_of(metric)])
     if threshold is None:
         return None
-    return OperatingPoint.chosen(threshold, metric, target, is_log_odds=not result.has_own_scores)
+    span = float(np.ptp(scores_N))
+    return OperatingPoint.chosen(threshold, metric, target, span, is_log_odds=not result.has_own_scores)
 
 
 def _measure(

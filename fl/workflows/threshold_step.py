@@ -11,6 +11,8 @@ import logging
 from collections.abc import Mapping
 from pathlib import Path
 
+import numpy as np
+
 from fl.aggregation.aggregator import Sum
 from fl.arrays import F64
 from fl.config import to_dict
@@ -100,4 +102,6 @@ class _Threshold(Workflow[_Progress]):
         threshold = decisions.from_histogram(self.metric, self.target, self._counts(sums), edges_E, is_merged=is_merged)
         if threshold is None:
             raise RunError(f"no finite threshold gives a {self.metric} of {self.target:g}")
-        return OperatingPoint.chosen(threshold, self.metric, self.target, is_log_odds=not sums.get(pooled.OWN_SCORES))
+        span = decisions.span_of(np.add(*pooled.histograms(sums)[1]), edges_E)
+        is_log_odds = not sums.get(pooled.OWN_SCORES)
+        return OperatingPoint.chosen(threshold, self.metric, self.target, span, is_log_odds=is_log_odds)
