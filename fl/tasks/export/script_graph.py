@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
@@ -42,6 +43,7 @@ _MAX_CENTRES = 4
 _MIN_OPSET = 13
 _OUTPUTS = ("logits", "probabilities", "scores", "predictions")
 _GRAPH_HINT = "the graph must compute the returned function, in evaluation mode, for any number of rows"
+_SIGMOID_ERROR = 1e-6
 
 _Value = str | int | float | bool
 
@@ -239,7 +241,7 @@ def write(
     inputs, outputs = references.batches[0]
     manifest = _manifest(interface, references, name, lineage, point)
     _cast_inputs(model.graph, inputs)
-    _compare(model, references)
+    _compare(model, references, _least_scale(interface.output, point))
     _add_output(model.graph, interface.output, outputs.shape[1:], manifest.graph_outputs[0])
     names = [spec.name for spec in manifest.inputs]
     export_file.name_inputs_and_outputs(model.graph, names, [manifest.output_name], stack=bool(interface.columns))
@@ -319,7 +321,14 @@ def _cast_inputs(graph: onnx.GraphProto, inputs: GraphInputs) -> None:
     graph.output[0].type.tensor_type.ClearField("shape")
 
 
-def _compare(model: onnx.ModelProto, references: References) -> None:
+def _least_scale(kind: str, point: OperatingPoint | None) -> float:
+    """Return the scale for a batch whose outputs are all near 0. A probability needs 1 % of its threshold's size."""
+    if kind != "probabilities":
+        return abs(point.threshold) if point else 0.0
+    return min(1.0, 0.01 / TOLERANCE * math.exp(-abs(point.threshold))) if point else 1.0
+
+
+def _compare(model: onnx.ModelProto, references: References, least_scale: float) -> None:
     """Compare the outputs before a softmax can hide a difference, and relative to their own scale."""
     content = model.SerializeToString()
     try:
@@ -333,9 +342,10 @@ def _compare(model: onnx.ModelProto, references: References) -> None:
             problem = f"the ONNX file returns the shape {list(found.shape)}, but the script {list(expected.shape)}"
             raise TaskError(f"export verification failed: {problem}", hint=_GRAPH_HINT)
         error = np.abs(found - expected).max()
-        if not error <= TOLERANCE * np.abs(expected).max():
+        if not error <= TOLERANCE * max(least_scale, np.abs(expected).max()):
             problem = f"the ONNX file differs from the script's model by {error:.2g}"
-            raise TaskError(f"export verification failed: {problem}", hint=_GRAPH_HINT)
+            hint = _GRAPH_HINT if error > _SIGMOID_ERROR else f'{_GRAPH_HINT}; export tiny probabilities as "logits"'
+            raise TaskError(f"export verification failed: {problem}", hint=hint)
 
 
 def _add_output(graph: onnx.GraphProto, kind: str, shape: tuple[int, ...], output: Output) -> None:

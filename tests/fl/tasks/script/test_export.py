@@ -193,6 +193,16 @@ def test_a_window_model_gives_a_tiny_score_and_an_alarm(tmp_path):
     assert (label["data"], score["name"]) == (labels, "score")
 
 
+def test_saturated_probabilities_are_exported_unless_the_threshold_is_among_them(tmp_path):
+    source = TABLE.replace('{"logits": logits,', '{"probabilities": lambda raw: torch.sigmoid(logits(raw) - 15),')
+    trained = simulate(tmp_path, source)
+    export.export(trained, tmp_path / "model.onnx", options(tmp_path))
+    assert 0 <= predict.load(tmp_path / "model.onnx").predict(tmp_path / "sample/rows.csv")["probability_ill"][0] < 1e-5
+    trained = with_threshold(trained, tmp_path, OperatingPoint(threshold=-15.0, probability=3e-7))
+    with pytest.raises(InputError, match="differs from the script's model"):
+        export.export(trained, tmp_path / "alarm.onnx", options(tmp_path))
+
+
 @pytest.fixture(scope="module")
 def linear(tmp_path_factory):
     directory = tmp_path_factory.mktemp("linear")
