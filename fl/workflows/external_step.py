@@ -7,12 +7,24 @@ from __future__ import annotations
 
 import dataclasses
 
+from fl.aggregation.data_checks import Lineage
 from fl.aggregation.exchange import Exchange
-from fl.errors import TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics.estimates import ExternalResult, Intervals
 from fl.runfile import RunConfig
 from fl.workflows import evidence
+
+
+def check_untrained(config: RunConfig, lineage: Lineage | None) -> None:
+    """Raise a ``RunError`` if one of the sites has trained the initial model or an ancestor of it."""
+    for site in config.evaluation.external_sites or ():
+        if lineage and site in lineage.fingerprints:
+            raise RunError(
+                f"{site} has trained the initial model, so it is no external site",
+                hint="remove it from evaluation.external_sites, or start from another model",
+                key="evaluation.external_sites",
+            )
 
 
 def announce(exchange: Exchange, config: RunConfig) -> None:

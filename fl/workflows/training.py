@@ -150,6 +150,8 @@ class Engine(BaseEngine):
         self._complete_retained_models()
         if evidence.is_pending(self.config, self.state):
             evidence.run(self.exchange, self.config, self.credentials)
+        if self.state.threshold:  # the model can be exported while the run waits for an external site
+            self._complete_models()
         external_step.run(self.exchange, self.config)
 
     def _await_reconnection(self) -> None:
@@ -267,6 +269,7 @@ class Engine(BaseEngine):
                 self.exchange.warn(data_checks.BY_POSITION)
         model = Path(parent) if parent else None
         lineage = data_checks.Lineage.of(model) if model else None
+        external_step.check_untrained(self.config, lineage)
         if self.state.initialised:
             model = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
         self.exchange.use_split(method, lineage, is_by_content=content_split.applies(self.config.task, model))
