@@ -7,13 +7,14 @@ import pytest
 
 from fl.aggregation import data_checks
 from fl.errors import ConfigError
+from fl.metrics.operating_point import OperatingPoint
 from fl.metrics.thresholds import Bound
 from fl.runfile import RunConfig
 from server.gates import preflight
 from server.gates.verdicts import Verdict, _with_value, describe_failures, judge
 from server.settings.gate import Gate
 
-ROW = SimpleNamespace(app=None, metrics={})
+ROW = SimpleNamespace(app=None, metrics={}, operating_point=None)
 
 
 def entry(value, name="accuracy", **sites):
@@ -34,6 +35,13 @@ def test_a_tie_passes_and_one_example_in_a_million_less_does_not(precision):
         assert verdict({"against": {"accuracy": {"at_least": 0.01, "at_most": 0.01}}}, new, old).holds
         missed = verdict({"against": {"accuracy": {"at_least": 0.01}}}, less, old)
         assert (missed.holds, float(missed.words) < 0.01) == (False, True)
+
+
+def test_the_centres_accuracy_does_not_vouch_for_a_model_with_a_threshold():
+    metrics = {"centre": {"accuracy": 0.9, "auroc": 0.9}}
+    row = SimpleNamespace(app=None, metrics=metrics, operating_point=OperatingPoint(threshold=-2.0))
+    gate = Gate.from_dict({"centre": {name: {"at_least": 0.8} for name in metrics["centre"]}})
+    assert {it.metric: it.holds for it in judge(gate, row, {})} == {"accuracy": False, "auroc": True}
 
 
 def test_rounding_does_not_hide_a_tiny_threshold_or_a_tiny_metric():
