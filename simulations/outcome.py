@@ -6,7 +6,6 @@ import contextlib
 import copy
 import dataclasses
 import functools
-import math
 from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -19,7 +18,6 @@ from fl.journal.event_log import load_config, read
 from fl.journal.events import RoundCommitted
 from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
-from fl.privacy.guarantee import Guarantee
 from fl.protocol.port import EVALUATION
 from fl.report import formatting, history
 from fl.report.analysis import AnalysisResult
@@ -72,21 +70,19 @@ class SimulatedRun(RunState):
     directory: Path
     _task: Task | Callable[[], Task] | None = None
     _site_warnings: frozenset[str] = frozenset()
-    _guarantee: Guarantee | None = None
+    _summary: RunSummary = dataclasses.field(default_factory=RunSummary)
 
     @classmethod
     def in_directory(cls, state: RunState, directory: Path | str) -> SimulatedRun:
         """Return a state with its journal's directory."""
         directory = Path(directory)
-        site_warnings = []
-        guarantee = None
+        summary = RunSummary()
         with contextlib.suppress(FLError):  # the journal may have been deleted
             summary = summarise(state, load_config(directory), directory)
-            site_warnings = summary.site_warnings()
-            guarantee = summary.guarantee
+        site_warnings = summary.site_warnings()
         fields = {field.name: getattr(state, field.name) for field in _STATE_FIELDS}
         fields["warnings"] = [*state._run_warnings, *site_warnings]
-        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings), _guarantee=guarantee)
+        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings), _summary=summary)
 
     @property
     def _run_warnings(self) -> list[str]:
@@ -98,23 +94,21 @@ class SimulatedRun(RunState):
 
         A metric that no evaluation measured has the prefix ``training_``, and one of the sites' personalised models
         ``personalised_``. A private run evaluates at the sites one round late, so those are the previous model's.
-        Its ``epsilon`` covers the model's ancestors. With a final test, a threshold, or intervals after early
-        stopping, they are those of the run's table.
+        Its ``epsilon`` covers the model's ancestors. With a final test or a threshold, they are those of the
+        run's table.
         """
         if self.measured and not self.planned_rounds:
             return RESULT_FORMATS[self._config().kind].figures(self.query_result())
-        table = self.evidence
-        if table and (table.is_test or table.operating_point or table.round != self.committed_rounds):
-            estimates = table.intervals.models[0] if table.intervals.models else {}
-            if values := {name: math.nan if it.value is None else it.value for name, it in estimates.items()}:
-                return values
+        if self.evidence and (table := self.evidence.own_metrics()) is not None:
+            return table
+        number = self._summary.result_round or self.committed_rounds
         personalised = self.personalised.metrics if self.personalised else {}
         metrics = {
             f"training_{name}" if place == "training" and name != "epsilon" else name: value
-            for name, (place, value) in _last_metrics(self).items()
+            for name, (place, value) in _metrics_of(self, number).items()
             if not name.startswith(EVALUATION)
         } | {PERSONALISED + name: value for name, value in personalised.items()}
-        return ancestry.with_model_epsilon(metrics, self._guarantee)
+        return ancestry.with_model_epsilon(metrics, self._summary.guarantee)
 
     def history(self) -> pd.DataFrame:
         """Return the metrics as a data frame indexed by round, with columns such as ``loss`` and ``training_loss``.
@@ -322,7 +316,7 @@ class Outcome:
             tuple(state.not_finite),
             tuple(
                 name
-                for name, (place, _) in _last_metrics(state).items()
+                for name, (place, _) in _metrics_of(state, state.committed_rounds).items()
                 if place == "training" and name != "epsilon" and not name.startswith(EVALUATION)
             ),
             summarise(state, config, directory),
@@ -337,7 +331,9 @@ class Outcome:
         """Return a result's display name, such as ``training accuracy`` if no evaluation measured it."""
         if figure.startswith(EVALUATION):  # with secure aggregation, sites evaluate the model that a round starts from
             return f"{figure.removeprefix(EVALUATION)} of the previous round"
-        return formatting.labelled(figure, is_training=figure in self.from_training)
+        label = formatting.labelled(figure, is_training=figure in self.from_training)
+        is_of_another_model = self.summary.result_round and figure not in ("rounds", "simulated_hours")
+        return f"{label} of the last round" if is_of_another_model else label
 
     def check(self) -> None:
         """Check the scenario's expectations.
@@ -389,7 +385,7 @@ def figures_of(records: Sequence[Record], *, is_timed: bool) -> dict[str, float]
     """
     state = RunState.of(records)
     figures: dict[str, float] = {"rounds": state.committed_rounds}
-    figures |= {name: value for name, (_, value) in _last_metrics(state).items()}
+    figures |= {name: value for name, (_, value) in _metrics_of(state, state.committed_rounds).items()}
     if state.personalised:
         figures |= {PERSONALISED + name: value for name, value in state.personalised.metrics.items()}
     if is_timed:
@@ -399,9 +395,9 @@ def figures_of(records: Sequence[Record], *, is_timed: bool) -> dict[str, float]
     return figures
 
 
-def _last_metrics(state: RunState) -> dict[str, tuple[str, float]]:
-    """The place and the value of each metric of the last model."""
-    last = state.rounds.get(state.committed_rounds)
+def _metrics_of(state: RunState, number: int) -> dict[str, tuple[str, float]]:
+    """The place and the value of each metric of a round's model."""
+    last = state.rounds.get(number)
     if not (last and last.committed):
         return {}
     measured = [("training", last.committed.metrics)]

@@ -55,16 +55,20 @@ def best_round(
 def chosen_round(state: RunState, config: Mapping[str, Any]) -> BestRound | None:
     """Return the best round if its model is the run's result: with a final test or early stopping.
 
-    Otherwise the result is the last model, which the data of its figures has not selected.
+    Otherwise the result is the last model, which the data of its figures has not selected. So it is in a private run,
+    where the ε of an earlier model does not cover its choice.
     """
     evaluation = config.get("evaluation") or {}
-    if not ((evaluation.get("final_test") or evaluation.get("patience")) and config["journal"].get("keep_best")):
+    is_selected = (evaluation.get("final_test") or evaluation.get("patience")) and config.get("privacy") is None
+    if not (is_selected and config["journal"].get("keep_best")):
         return None
     return best_round(state, evaluation.get("best_by"), directions=evaluation.get("directions"))
 
 
 def described_round(state: RunState, config: Mapping[str, Any]) -> int:
-    """Return the round whose model the steps after the last one describe."""
+    """Return the round whose model is the run's result, and which the steps after the last round describe."""
+    if state.evidence:
+        return state.evidence.round
     chosen = chosen_round(state, config)
     return chosen.round if chosen else state.committed_rounds
 

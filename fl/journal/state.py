@@ -455,11 +455,6 @@ class RunState:
         evaluations = (entry.evaluated.get("sites") for entry in self.rounds.values())
         return not any(event and event.num_examples for event in evaluations)
 
-    @property
-    def result_round(self) -> int:
-        """The round whose model is the run's result: that of its table, or else the last."""
-        return self.evidence.round if self.evidence else self.committed_rounds
-
     def evaluating_sites(self, number: int) -> set[str]:
         """Return the sites behind a round's evaluation. Masked and private metrics arrive with the next updates."""
         if (released := self.rounds[number].evaluating_sites) is not None:

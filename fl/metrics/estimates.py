@@ -158,6 +158,13 @@ class Evidence:
     external: dict[str, ExternalResult] | None = None
     """By site. The journal has them as events of their own, and a run's summary has them here."""
 
+    def own_metrics(self) -> dict[str, float] | None:
+        """Return the figures of a test or at a threshold, empty if it has failed; ``None`` if the round has them."""
+        if not (self.is_test or self.operating_point):
+            return None
+        table = self.intervals.models[0] if self.intervals.models else {}
+        return {name: math.nan if it.value is None else it.value for name, it in table.items()}
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Variance:

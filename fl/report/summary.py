@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
 _OPTIONAL_KEYS = (
+    "result_round",
     "lacking",
     "evidence",
     "methods",
@@ -97,8 +98,10 @@ class RunSummary:
     """The number of sums that an analysis has completed; ``None`` for other runs."""
     round_time: RoundTime | None = dataclasses.field(default=None, compare=False)
     """Where the time of a mean round went; ``None`` until a round has finished."""
+    result_round: int | None = None
+    """The round whose model is the result of a completed run, unless it is the last."""
     evidence: Evidence | None = None
-    """The last model's intervals, and its comparison with the local baselines."""
+    """The resulting model's intervals, and its comparison with the local baselines."""
     methods: str = ""
     """With ``evidence``: the paragraph for a paper."""
     selection_note: str = ""
@@ -241,7 +244,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         journal: The journal's directory, used to check whether the best model still exists.
     """
     from fl.aggregation import ancestry
-    from fl.journal.best_round import best_round
+    from fl.journal.best_round import best_round, described_round
     from fl.journal.checkpoint import model_path
     from fl.report import comparability
     from fl.report.facts.lacking_results import lacking_results
@@ -271,8 +274,10 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     }
     codes = Counter(missing[site].code for site in sorted(missing))
     last = next((entry.evaluated for _, entry in sorted(state.rounds.items(), reverse=True) if entry.evaluated), {})
+    result_round = described_round(state, config) if state.status == "completed" else state.committed_rounds
     return RunSummary(
         best=best,
+        result_round=None if result_round == state.committed_rounds else result_round,
         never_trained=tuple(sorted(never_trained)),
         never_trained_reasons=group_by_message(never_trained),
         undefined=state.undefined,

@@ -58,7 +58,8 @@ def run(exchange: Exchange, config: RunConfig, credentials: Credentials | None) 
     else:
         evidence = _from_sums(exchange, config, credentials, number)
         if evidence.intervals.cause:
-            exchange.warn(f"the metrics have no intervals: {evidence.intervals.cause}")
+            lacking = "the metrics have no intervals" if evidence.sites else "the run has no table"
+            exchange.warn(f"{lacking}: {evidence.intervals.cause}")
         if evidence.baseline and evidence.baseline.cause not in ("", evidence.intervals.cause):
             exchange.warn(f"the centre has no comparison with the local baselines: {evidence.baseline.cause}")
     if evidence.baseline:

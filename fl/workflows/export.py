@@ -16,6 +16,7 @@ from fl.config.task_specs import ANALYSES
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
+from fl.journal.best_round import described_round
 from fl.journal.event_log import load_config, load_state
 from fl.metrics import operating_point
 from fl.privacy.guarantee import Guarantee
@@ -92,7 +93,8 @@ def from_journal(directory: Path) -> TrainedModel:
         JournalError: If there is no trained model, or its file is damaged.
     """
     state = load_state(directory)
-    number = state.final_model.round if state.final_model else state.result_round
+    config = None if state.is_app else load_config(directory)
+    number = state.final_model.round if state.final_model else described_round(state, config or {})
     if state.measured and state.measured.question == "analysis" and not state.final_model:
         raise JournalError(f"the analysis in {directory} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
     if not (state.created and state.model_digest and (number or state.final_model)):
@@ -100,6 +102,9 @@ def from_journal(directory: Path) -> TrainedModel:
             f"the run in {directory} has no trained model",
             hint=f"fl run report {shlex.quote(str(directory))} shows why",
         )
+    if state.threshold and state.threshold.operating_point and number not in state.completed_models:
+        problem = f"the run in {directory} has not stored its threshold with the model yet"
+        raise JournalError(problem, hint="let it finish, or resume it")
     path = checkpoint.model_path(directory, number)
     digest = state.model_digest if state.final_model else state.digest_of(number)
     if not (digest and is_intact(path, digest)):
@@ -108,7 +113,7 @@ def from_journal(directory: Path) -> TrainedModel:
     app_epsilon = ancestry.epsilon_of_app(state) if state.is_app else None
     return TrainedModel(
         path=path,
-        config=None if state.is_app else load_config(directory),
+        config=config,
         epsilon=guarantee.epsilon if guarantee else app_epsilon,
         guarantee=guarantee,
         lineage={"run": state.created.run, "round": number, "parameters_digest": digest},

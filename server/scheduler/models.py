@@ -15,7 +15,7 @@ from fl.aggregation import ancestry
 from fl.aggregation.data_checks import Lineage
 from fl.errors import FLError
 from fl.journal.app_run import AppRun
-from fl.journal.best_round import best_round
+from fl.journal.best_round import best_round, described_round
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.journal.events import ModelCompleted, RoundCommitted
@@ -94,7 +94,7 @@ def _register_models(session: Session, run: Run, journal: Path, seen: JournalSum
         state = load_state(journal)
         best = best_round(state, config["evaluation"].get("best_by"), directions=config["evaluation"].get("directions"))
         if best and (committed := state.round(best.round).committed):
-            rounds.insert(int(best.round == state.result_round), committed)
+            rounds.insert(int(best.round == described_round(state, config)), committed)
     return [_register_round(session, run, journal, seen, committed, now_s) for committed in rounds][-1]
 
 

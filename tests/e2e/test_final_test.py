@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import fl as library
 from edge.home import Home
 from edge.owner.approvals import decisions, pending
 from fl.journal.event_log import load_state
@@ -84,6 +85,8 @@ def test_the_tables_are_those_of_the_pooled_data(centre, journal):
     expected = studies.metrics(weights, point.threshold, [EXTERNAL])
     assert values(state.external[EXTERNAL].intervals) == pytest.approx(expected, abs=1e-3)
     assert state.evidence.baseline.metrics["specificity"].difference.lower > 0
+    with library.connect(home=centre.home.path) as federation:
+        assert federation.attach(journal.name).metrics == values(state.evidence.intervals)
     requests = {entry["request"] for entry in egress.entries(Home(centre.folder / EXTERNAL), "reply")}
     assert not any("train" in request or "secagg" in request for request in requests)
 

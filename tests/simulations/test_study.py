@@ -16,6 +16,7 @@ from fl.errors import ConfigError, RunError
 from fl.journal.checkpoint import model_path
 from fl.metrics import operating_point
 from fl.runfile import RunConfig
+from fl.workflows.export import from_journal
 from tests.support import evidence
 from tests.support import overfitting_study as studies
 from tests.support.overfitting_study import EXTERNAL, SITES
@@ -111,6 +112,38 @@ def test_without_a_test_the_table_describes_the_kept_model_and_says_so(tmp_path,
     assert study.external[EXTERNAL].rows == studies.ROWS["validation"]
     assert cli.run(["run", "show", str(study.directory)]) == 0
     assert "these evaluation sets also selected this model" in " ".join(capsys.readouterr().out.split())
+
+
+def test_with_only_patience_the_result_is_the_best_model(tmp_path):
+    script = studies.SCRIPT.replace('test=lambda: measure("test"), ', "")
+    study = simulate(tmp_path, script, studies.RUN.partition("threshold_for")[0])
+    number, weights = studies.train(SITES)
+    assert from_journal(study.directory).lineage["round"] == number < study.committed_rounds
+    assert study.metrics["loss"] == pytest.approx(studies.metrics(weights, 0, SITES, "validation")["loss"], abs=1e-5)
+
+
+def test_a_failed_test_gives_no_validation_figures_in_its_place(tmp_path):
+    study = simulate(tmp_path, studies.SCRIPT.replace('measure("test")', 'measure("tset")'), **{"run.rounds": 2})
+    assert study.metrics == {}
+    assert any(text.startswith("the run has no table: the final test has failed") for text in study.warnings)
+
+
+def test_a_site_that_trained_the_initial_model_is_not_external(study, tmp_path):
+    overrides = {"run.initial_model": str(from_journal(study.directory).path), "evaluation.external_sites": ["west"]}
+    with pytest.raises(RunError, match="west has trained the initial model"):
+        simulate(tmp_path, **overrides)
+
+
+@pytest.mark.parametrize("metric", ["sensitivity", "specificity"])
+def test_rounding_does_not_decide_the_label_of_equal_inputs(tmp_path, metric):
+    """Scores have four values, each with the rounding errors of float32."""
+    scores = '"logits": (inputs[:, :2] > 0) @ [0.7, 1.1] - 1.03 + 1e-7 * (inputs[:, 5] > 0)'
+    script = studies.SCRIPT.replace('"logits": inputs @ model["weights"]', scores)
+    overrides = {"run.rounds": 1, "evaluation.threshold_for": {metric: 0.6}}
+    study = simulate(tmp_path, script, studies.RUN.replace("threshold_for = { sensitivity = 0.85 }", ""), **overrides)
+    point = study.evidence.operating_point
+    assert point.achieved >= 0.6
+    assert np.abs(np.array([0, 0.7, 1.1, 1.8]) - 1.03 - point.threshold).min() > 5e-6
 
 
 @pytest.mark.parametrize(("offset", "factor"), [(0, 1e-6), (5e4, 1e3)])

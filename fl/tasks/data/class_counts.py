@@ -57,6 +57,9 @@ def count(task: DataSource, dataset: Dataset[Any], *, ignored: int | None = None
     if hasattr(task, "_binary_outputs") and targets_N.size == len(targets_N):
         targets_N = (targets_N.ravel() > 0.5).astype(np.int64)
     classes = scores.shape[1] if scores.dim() == 2 else 0
+    if scores.numel() == len(scores):
+        hint = "for a single logit z, return torch.stack([0 * z, z], 1) from the task's predictions method"
+        raise TaskError("classes cannot be counted: the model has only one output", hint=hint, public=True)
     if classes < 2 or targets_N.ndim != 1 or targets_N.dtype.kind not in "iu":
         raise TaskError(_NO_LABEL, public=True)
     if classes > MAX_CLASSES:

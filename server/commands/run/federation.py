@@ -18,6 +18,7 @@ from fl.config.toml import read_toml
 from fl.errors import BusyError, ConfigError, FLError, StorageError, TaskError, UnreachableError
 from fl.protocol.port import EVALUATION
 from fl.report import history
+from fl.report.summary import RunSummary
 from fl.runfile import RunConfig, options, raw_tables
 from fl.tasks import Task, registry
 from fl.tasks.registry import naming
@@ -238,18 +239,21 @@ class DeployedRun:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The newest model's metrics, or the main figures of a result, named as in ``SimulatedRun.metrics``."""
+        """The metrics of the result, or of the newest model while the run goes on, as in ``SimulatedRun.metrics``."""
         run = self._client.run(self.name)
         if not run.run_kind.has_rounds:
             return query_result.figures(self._client, run)
-        curves, last, found = self._curves(), run.row.rounds_done, {}
+        summary = run.summary or RunSummary()
+        if summary.evidence and (table := summary.evidence.own_metrics()) is not None:
+            return table
+        curves, last, found = self._curves(), summary.result_round or run.row.rounds_done, {}
         late = [("sites", last - 1)] if "epsilon" in curves else []  # a private run evaluates one round later
         for name, places in curves.items():
             for place, number in [("centre", last), ("sites", last), *late, ("training", last)]:
                 if (value := places.get(place, {}).get(number)) is not None:
                     found[f"training_{name}" if place == "training" and name != "epsilon" else name] = value
                     break
-        if run.summary and (personalisation := run.summary.personalisation):
+        if personalisation := summary.personalisation:
             found |= {f"personalised_{name}": _number(it) for name, it in personalisation.overall.personalised.items()}
         return found
 
@@ -319,7 +323,7 @@ class DeployedRun:
                 hint="if you trust the code, call attach with code=DIR, the directory that holds its module",
             )
         with tempfile.TemporaryDirectory(prefix="fl-model-") as directory:
-            # The final model is registered after that of the best round.
+            # The result is registered last.
             trained = download(self._client, str(max(run.models)), None, Path(directory, "model.safetensors"))
             with workflow.in_project(run.config, self._code):
                 yield trained, registry.create(table["name"], options(with_local_base(table)), search_path=self._code)

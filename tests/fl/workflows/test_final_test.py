@@ -59,7 +59,7 @@ def test_a_crash_in_any_final_step_changes_no_result(tmp_path):
             continue
     assert limit > 15
     assert figures(state) == pytest.approx(figures(expected), abs=1e-3)  # masks round at random
-    assert header_of(crashing, state.result_round) == state.evidence.operating_point
+    assert header_of(crashing, state.evidence.round) == state.evidence.operating_point
     assert (
         read_description(crashing.state("site-1")).operating_point.threshold == crashing.comparison("site-1").threshold
     )
@@ -79,7 +79,7 @@ def test_the_test_covers_a_site_that_missed_the_chosen_round(tmp_path):
 
     run.sites.alter = lose
     state = run.run()
-    assert state.evaluating_sites(state.result_round) == {"site-1", "site-3", "site-4"}
+    assert state.evaluating_sites(state.evidence.round) == {"site-1", "site-3", "site-4"}
     assert state.evidence.sites == ("site-1", "site-2", "site-3", "site-4")
     assert state.evidence.operating_point.achieved >= 0.8
 
@@ -107,5 +107,5 @@ def test_without_positive_cases_there_is_no_threshold(tmp_path, tables):
     run.run()
     state = load_state(run.journal)
     assert "the model has no threshold: the validation sets have no positive case" in state.warnings
-    assert header_of(run, state.result_round) is None
+    assert header_of(run, state.evidence.round) is None
     assert "the threshold" in summarise(state, run.config.to_dict(), run.journal).lacking
