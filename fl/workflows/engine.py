@@ -90,7 +90,7 @@ class BaseEngine(abc.ABC):
         self._recover()
         self.journal.append(events.RunStarted(pid=os.getpid(), host=socket.gethostname()))
         try:
-            self._choose_split()
+            self._begin()
             self.preflight()
             self._execute()
         except SuspendedError:
@@ -106,8 +106,8 @@ class BaseEngine(abc.ABC):
         return self.state
 
     @abc.abstractmethod
-    def _choose_split(self) -> None:
-        """Set the sites' split before any request, because an owner's approval binds its holdout."""
+    def _begin(self) -> None:
+        """Do what must precede any wait for owners, such as setting the split, whose holdout an approval binds."""
 
     @abc.abstractmethod
     def _execute(self) -> None:

@@ -17,7 +17,7 @@ from fl.workflows.value_checks import ValueChecks
 class QueryEngine(BaseEngine):
     """Runs the federated analytics query of ``[measure]``."""
 
-    def _choose_split(self) -> None:
+    def _begin(self) -> None:
         if not self.state.measured:  # its models may be gone otherwise
             analytics.choose_split(self.exchange, self.config)
 
@@ -36,7 +36,7 @@ class QueryEngine(BaseEngine):
 class AnalysisEngine(BaseEngine):
     """Fits an analysis."""
 
-    def _choose_split(self) -> None:
+    def _begin(self) -> None:
         method = data_checks.effective(self.config.analysis_split(), is_private=bool(self.config.privacy))
         self.exchange.use_split(method, None)
 

@@ -123,11 +123,14 @@ class Engine(BaseEngine):
         super()._recover()
         self._drop_damaged(self.state.committed_rounds + 1)
 
+    def _begin(self) -> None:
+        self._choose_split()
+        if not self.state.committed_rounds:
+            external_step.announce(self.exchange, self.config)
+
     def _execute(self) -> None:
         checkpoint.check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
-        if not self.state.committed_rounds:
-            external_step.announce(self.exchange, self.config)
         self._standardise()
         self._initialise()
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
