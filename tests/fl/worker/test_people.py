@@ -16,7 +16,7 @@ from fl.journal import checkpoint
 from fl.metrics import pooled
 from fl.protocol.operations import CountClasses, Evaluate, Initialise, Ping, Train
 from fl.queries import Statistics
-from fl.queries.statistics import _histograms
+from fl.queries.statistics import _merged_counts
 from fl.queries.suppression import suppress_survey
 from fl.tasks import registry
 from fl.tasks.base import Site, Task
@@ -180,6 +180,6 @@ def test_counts_of_classes_scores_and_values_need_five_people(tmp_path, ids, sho
     task = registry.create("tabular", TABULAR)
     site = Site("a", tmp_path / "data", access=DataAccess(id_column="id", min_cell=5, owner_defines_people=True))
     assert suppress_survey(Task.survey(task, site), 5).values["class"].sum() == shown
-    (counts,) = _histograms(task.survey(site), "age", Statistics.grids, 5)
+    counts = _merged_counts(task.survey(site), "age", *Statistics.grids, 5)
     assert counts.sum() == 46
     assert (counts[counts > 0][-1] < 6 + 4) == bool(shown)  # one patient needs four others in the last bucket
