@@ -162,3 +162,17 @@ def names(values: Sequence[str], at_most: int = 6) -> str:
 def moment(time: datetime.datetime) -> str:
     """Format a timestamp in UTC."""
     return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def p_value(value: float | None) -> str:
+    """Format a p-value as journals print it. A value below 0.05 is never rounded up to 0.050.
+
+    Example:
+        >>> p_value(0.0123), p_value(3e-9), p_value(0.04996), p_value(0.9999)
+        ('0.012', '<0.001', '<0.050', '>0.999')
+    """
+    if value is None:
+        return NOTHING
+    if value < 0.001 or 0.0495 <= value < 0.05:
+        return "<0.001" if value < 0.001 else "<0.050"
+    return ">0.999" if 0.999 < value < 1 else f"{value:.3f}"

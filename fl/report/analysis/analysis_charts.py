@@ -21,12 +21,12 @@ from fl.report.analysis.analysis_tables import (
     by_group,
     estimate,
     interval_heading,
-    p_value,
     standard_rows,
     subgroup_rows,
     time_text,
 )
 from fl.report.analysis.labels import Names
+from fl.report.formatting import p_value
 from fl.report.render import charts
 from fl.report.render.charts import Axis, Chart, Shape, Tick
 

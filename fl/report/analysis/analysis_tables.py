@@ -20,6 +20,7 @@ from fl.config.names import printable
 from fl.config.task_specs import analysis_spec
 from fl.report import data, formatting, result
 from fl.report.analysis import labels, table_one
+from fl.report.formatting import p_value
 from fl.system.text import counted
 
 Row = Mapping[str, Any]
@@ -128,20 +129,6 @@ def significant(value: float | None, spread: float | None = None, digits: int = 
     scientific = f"{value:.{digits - 1}e}"
     exponent = int(scientific.partition("e")[2])
     return f"{value:.{max(0, digits - 1 - exponent)}f}" if -4 <= exponent < max(6, digits) else scientific
-
-
-def p_value(value: float | None) -> str:
-    """Format a p-value as journals print it. A value below 0.05 is never rounded up to 0.050.
-
-    Example:
-        >>> p_value(0.0123), p_value(3e-9), p_value(0.04996), p_value(0.9999)
-        ('0.012', '<0.001', '<0.050', '>0.999')
-    """
-    if value is None:
-        return formatting.NOTHING
-    if value < 0.001 or 0.0495 <= value < 0.05:
-        return "<0.001" if value < 0.001 else "<0.050"
-    return ">0.999" if 0.999 < value < 1 else f"{value:.3f}"
 
 
 def interval_heading(found: Row) -> str:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from fl.metrics.estimates import Baseline, Evidence, LocalComparison
 from fl.report import diagnostics, formatting
 from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, linear_ticks
-from fl.report.analysis.analysis_tables import p_value
 from fl.report.evidence import tables
+from fl.report.formatting import p_value
 from fl.report.render import charts, paper_figures
 
 if TYPE_CHECKING:

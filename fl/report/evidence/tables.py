@@ -14,8 +14,8 @@ from fl.metrics.estimates import NO_METRICS, Baseline, Evidence, Intervals, Loca
 from fl.metrics.operating_point import OperatingPoint
 from fl.metrics.pooled import MEAN_METRICS
 from fl.report import formatting
-from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
+from fl.report.formatting import p_value
 
 INTERVAL = "95 % CI"
 UNAVAILABLE = "unavailable"
