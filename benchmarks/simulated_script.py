@@ -1,0 +1,105 @@
+"""The cost of ``fl sim run`` of a script, against FedAvg in one plain loop.
+
+python -m benchmarks.simulated_script [NAME ...] [--quick] [--json]
+
+A CNN trains on 6,000 images in files. A figure is the CPU time of all processes of the command, with their imports, on
+one thread each. ``beyond_memory`` tells the simulator of a computer so small that only some sites keep their process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import hashlib
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.support.report import Row, main
+
+PROJECT = Path(__file__).parent / "apps/simulated_script"
+RUN = 'run = {{ rounds = {} }}\ntask = {{ name = "train.py", arguments = "{{data}}" }}\npopulation.data = "sites"\n'
+ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+PR_SET_CHILD_SUBREAPER = 36
+
+FL = ("-m", "fl.cli")
+FL_ON_SMALL_COMPUTER = (
+    "-c",
+    """\
+import sys, psutil
+from fl import cli
+from simulations.engine import script_memory
+
+script_memory.free_bytes = lambda: (4 << 30) - (128 << 20) * len(psutil.Process().children(recursive=True))
+sys.exit(cli.run(sys.argv[1:]))
+""",
+)
+"""It has 4 GiB, of which each process takes 128 MiB."""
+
+
+def _write_sites(directory: Path, num_sites: int, num_images: int) -> None:
+    generator = np.random.default_rng(0)
+    patterns = generator.normal(size=(10, 1, 20, 20))
+    for number in range(num_sites):
+        site = directory / f"site-{number}"
+        site.mkdir(parents=True)
+        for name, count in (("train", num_images // num_sites), ("test", num_images // num_sites // 5)):
+            labels = generator.integers(10, size=count)
+            images = patterns[labels] + 2 * generator.normal(size=(count, 1, 20, 20))
+            np.savez(site / f"{name}.npz", images=images.astype(np.float32), labels=labels)
+
+
+def _cpu_s(arguments: Sequence[str], directory: Path) -> float:
+    """Run Python, and return the CPU time of all its descendants, also of those that outlast their parent."""
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    command = [sys.executable, *arguments]
+    subprocess.run(command, cwd=directory, env=os.environ | ONE_THREAD, check=True, stdout=subprocess.DEVNULL)
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.wait()
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+
+
+def _compare(name: str, fl: Sequence[str], num_sites: int, num_rounds: int, target: float | None, quick: bool) -> Row:
+    with tempfile.TemporaryDirectory() as temporary:
+        project = Path(shutil.copytree(PROJECT, Path(temporary, "project")))
+        _write_sites(project / "sites", num_sites, 600 if quick else 6000)
+        (project / "run.toml").write_text(RUN.format(num_rounds))
+        journal = Path(temporary, "journal")
+        plain_s = _cpu_s(["plain.py", "sites", str(num_rounds)], project)
+        simulated_s = _cpu_s([*fl, "sim", "run", "run.toml", "--out", str(journal)], project)
+        starts = sum(log.read_text().count("started") for log in journal.glob("site-files/*.log"))
+        model = max(journal.glob("rounds/*/model.safetensors")).read_bytes()
+    weights = model[8 + int.from_bytes(model[:8], "little") :]
+    print(f"{name}: {starts} starts; weights {hashlib.sha256(weights).hexdigest()[:12]}", file=sys.stderr)
+    ratio = simulated_s / plain_s
+    baseline = f"{simulated_s:.1f} s against {plain_s:.1f} s for a plain loop"
+    return Row(name, ratio, "times", baseline, "–", f"≤ {target}" if target else "–", not target or ratio <= target)
+
+
+def sites_3(quick: bool) -> Iterator[Row]:
+    """Three sites, five rounds."""
+    yield _compare("script_sites_3", FL, 3, 5, 1.3, quick)
+
+
+def sites_20(quick: bool) -> Iterator[Row]:
+    """Twenty sites, two rounds."""
+    yield _compare("script_sites_20", FL, 20, 2, 2.5, quick)
+
+
+def beyond_memory(quick: bool) -> Iterator[Row]:
+    """Twenty sites, two rounds, and memory for about half of the processes."""
+    yield _compare("script_beyond_memory", FL_ON_SMALL_COMPUTER, 20, 2, None, quick)
+
+
+if __name__ == "__main__":
+    main(str(__doc__), [sites_3, sites_20, beyond_memory])
