@@ -12,10 +12,9 @@ from fl.system.machine.portable import cpu_count
 from fl.tasks.base import Site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.script import loaded_script
+from fl.tasks.script.parents import Parents
 from simulations.engine import script_gpus
-
-MAX_LOADED = 8
-"""So many sites keep their process between requests, or one on each GPU if that is more. Each holds its data."""
+from simulations.engine.script_memory import MemoryBound
 
 
 class ScriptSites:
@@ -33,7 +32,7 @@ class ScriptSites:
     def __init__(self, training: TrainingConfig, workers: int | None, *, may_stay: bool) -> None:
         gpus = script_gpus.visible() if training.device in ("auto", "cuda") else []
         self.default_workers = len(gpus) or max(1, cpu_count() // training.cpu_threads)
-        self.processes = loaded_script.Processes(max(MAX_LOADED, len(gpus)))
+        self.processes = loaded_script.Processes(has_room=MemoryBound().has_room, parents=Parents())
         self._may_stay = may_stay
         self._gpus = None
         if gpus:

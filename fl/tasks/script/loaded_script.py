@@ -11,6 +11,7 @@ import contextlib
 import contextvars
 import dataclasses
 import logging
+import math
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,6 +20,7 @@ from fl.system.current_task import task_process
 from fl.system.current_task.task_times import timed
 from fl.tasks.runtime.file_changes import WatchedFiles, metadata_digest
 from fl.tasks.script.command import Launch
+from fl.tasks.script.parents import Parents
 from fl.tasks.script.process import ScriptProcess
 
 log = logging.getLogger(__name__)
@@ -35,10 +37,20 @@ class Processes:
 
     Args:
         capacity: How many may wait. Sites take turns, so evicting the oldest would start each site again in each round.
+        has_room: Whether the newest waiting process may remain, given its id and how many others are starting.
+        parents: Fork the processes; without them, each is a new interpreter.
     """
 
-    def __init__(self, capacity: int) -> None:
+    def __init__(
+        self,
+        capacity: float = math.inf,
+        *,
+        has_room: Callable[[int, int], bool] = lambda *_: True,
+        parents: Parents | None = None,
+    ) -> None:
         self._capacity = capacity
+        self._has_room = has_room
+        self._parents = parents
         self._waiting: dict[Path, _Entry] = {}
         self._working: set[ScriptProcess] = set()
         self._lock = threading.Lock()
@@ -56,12 +68,13 @@ class Processes:
         entry = self._take(launch, is_new=is_new)
         if entry is None:
             files = WatchedFiles(data) if data and place.may_stay else None
-            entry = _Entry(ScriptProcess(launch, place.log), files)
+            entry = _Entry(ScriptProcess(launch, place.log, self._parents), files)
             entry.process.data_version = metadata_digest(data) if data else ""
         with self._lock:
             self._working.add(entry.process)
         stays = False
         try:
+            self._make_room()
             if not entry.process.is_ready:
                 with timed("loading"):
                     entry.process.launch = launch
@@ -93,6 +106,17 @@ class Processes:
         process.close()
         return None
 
+    def _make_room(self) -> None:
+        """End waiting processes while room is short, and first the one whose next request is the furthest away."""
+        while True:
+            with self._lock:
+                newest = next(reversed(self._waiting.values()), None)
+                num_starting = sum(not process.is_ready for process in self._working)
+                if newest is None or self._has_room(newest.process.pid, num_starting):
+                    return
+                self._waiting.popitem()
+            newest.process.close()
+
     def is_waiting(self, directory: Path) -> bool:
         """Return whether a process waits in this directory."""
         with self._lock:
@@ -100,6 +124,8 @@ class Processes:
 
     def interrupt(self) -> None:
         """Kill the scripts that other threads wait for."""
+        if self._parents:
+            self._parents.interrupt()
         with self._lock:
             for process in self._working:
                 process.kill()
@@ -112,9 +138,11 @@ class Processes:
             entry.process.close()
 
     def close(self) -> None:
-        """End the waiting processes."""
+        """End the waiting processes, and their parents."""
         while self._waiting:
             self._waiting.popitem()[1].process.close()
+        if self._parents:
+            self._parents.close()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

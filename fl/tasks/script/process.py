@@ -29,6 +29,7 @@ from fl.tasks.interface.opt_in import MAX_WEIGHT
 from fl.tasks.script import failures
 from fl.tasks.script.command import Launch
 from fl.tasks.script.messages import POLL_S, Allocate, Array, ClosedError, Connection, Message, is_shape, malformed
+from fl.tasks.script.parents import Fork, Parents
 from fl.tasks.script.pooling import Calls
 from fl.tasks.script.supplied import fedfleet_script
 
@@ -106,6 +107,7 @@ class ScriptProcess:
     Args:
         launch: How to start it.
         log: The file to which its output is appended; by default it shares this process's output.
+        parents: Fork it where they can, if it has a log and is not confined.
 
     Attributes:
         calls: Its calls of ``pooled``.
@@ -117,20 +119,21 @@ class ScriptProcess:
 
     description: Description
 
-    def __init__(self, launch: Launch, log: Path | None = None) -> None:
+    def __init__(self, launch: Launch, log: Path | None = None, parents: Parents | None = None) -> None:
         self.launch = launch
         self.has_global_model = False
         self.held_state: bytes | None = b""
         self.data_version: str | None = None
         self.calls = Calls()
         self._log = log
+        self._parents = parents
         self._listening = contextlib.ExitStack()
         self._listener: socket.socket | None = None
         self._num_ranks = 1
         self._launchers: list[Connection] = []
         self._ranks: dict[int, Connection] = {}
         self._accepted: list[Connection] = []
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | Fork | None = None
         self._temporary: Path | None = None
         self._is_waiting = False
         self.is_ready = False
@@ -165,6 +168,12 @@ class ScriptProcess:
     def is_running(self) -> bool:
         """Whether the process still exists."""
         return self._process is not None and self._process.poll() is None
+
+    @property
+    def pid(self) -> int:
+        """The id of a started script's first process."""
+        assert self._process
+        return self._process.pid
 
     def ask(
         self,
@@ -248,6 +257,10 @@ class ScriptProcess:
                 narrowing = task_confinement.narrowing(access["readable"], [*access["writable"], str(temporary)])
                 confine = stack.enter_context(narrowing)
             variables |= {**self.launch.variables, fedfleet_script.SOCKET_VARIABLE: str(temporary / "socket")}
+            if self._parents and self._log and not access:
+                self._process = self._parents.fork(self.launch, variables, self._log)
+                if self._process:
+                    return
             output = stack.enter_context(self._log.open("ab")) if self._log else None
             self._process = subprocess.Popen(
                 self.launch.command_line(),
@@ -325,7 +338,7 @@ class ScriptProcess:
         raise TaskError("the script has left its loop", hint=hint, public=True)
 
 
-def _await_end(process: subprocess.Popen[bytes]) -> None:
+def _await_end(process: subprocess.Popen[bytes] | Fork) -> None:
     """The watchdog remains in the process's session, so no other group can get its id meanwhile."""
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(CLEAN_UP_WITHIN_S)

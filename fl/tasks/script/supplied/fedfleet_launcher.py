@@ -2,6 +2,9 @@
 
 The launcher also seeds the libraries when they are imported, sends an uncaught exception to the site, and leaves a
 watchdog that ends the script's session when the site closes the connection, or is gone.
+
+With ``--parent CONTROL LIFELINE SCRIPT``, it first imports the script's libraries, and then forks a launcher for each
+order on the descriptor ``CONTROL``. It ends when the other end of ``LIFELINE`` closes.
 """
 
 from __future__ import annotations
@@ -63,9 +66,11 @@ class _Seeder:
         return spec
 
 
-def _start_watchdog(site: socket.socket) -> None:
+def _start_watchdog(site: socket.socket, *unused: socket.socket) -> None:
     if os.fork():
         return
+    for other in unused:
+        other.close()
     os.setpgid(0, 0)  # so that it survives the site's kill of the script's group
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(OSError):
@@ -93,17 +98,37 @@ def _describe(err: BaseException) -> dict[str, Any]:
     }
 
 
-def _run_script(path: str) -> None:
-    path = os.path.abspath(path)
-    sys.path[0] = os.path.dirname(path)
+def _prepare_imports(path: str) -> None:
+    """Set up all that the script's first import can depend on."""
+    sys.path[0] = os.path.dirname(os.path.abspath(path))
     sys.meta_path.insert(0, _Seeder())
     random.seed(0)
+    sys.modules["fedfleet_launcher"] = sys.modules["__main__"]
+    sys.modules["__main__"] = types.ModuleType("__main__")
+
+
+def _serve_forks() -> None:
+    """Be the parent of a simulation's scripts. Return only in a fork, with the command line of its script."""
+    if TYPE_CHECKING:
+        from fl.tasks.script.supplied.fedfleet_site import forking
+    else:
+        from fedfleet_site import forking
+
+    control, lifeline = (socket.socket(fileno=int(descriptor)) for descriptor in sys.argv[2:4])
+    del sys.argv[1:4]
+    with lifeline:
+        _start_watchdog(lifeline, control)
+    control.setblocking(True)
+    _prepare_imports(sys.argv[1])
+    forking.serve(control)
+
+
+def _run_script(path: str) -> None:
+    path = os.path.abspath(path)
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
-    module = types.ModuleType("__main__")
+    module = sys.modules["__main__"]
     module.__file__ = path
-    sys.modules["fedfleet_launcher"] = sys.modules["__main__"]
-    sys.modules["__main__"] = module
     exec(code, vars(module))  # noqa: S102
 
 
@@ -122,6 +147,9 @@ def _run_ranks(allowed: str, port: str, *arguments: str) -> None:
 
 
 def _main() -> None:
+    is_fork = sys.argv[1] == "--parent"
+    if is_fork:
+        _serve_forks()
     site = connection.Connection()
     site.send({"kind": "launcher"})
     _start_watchdog(site.socket)
@@ -130,8 +158,10 @@ def _main() -> None:
     try:
         if sys.argv[0] == "--torchrun":
             _run_ranks(*sys.argv[1:])
-        else:
-            _run_script(sys.argv[0])
+            return
+        if not is_fork:
+            _prepare_imports(sys.argv[0])
+        _run_script(sys.argv[0])
     except connection.Ended:
         atexit._run_exitfuncs()
         sys.stdout.flush()
