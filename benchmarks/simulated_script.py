@@ -1,4 +1,4 @@
-"""The cost of ``fl sim run`` of a script, against FedAvg in one plain loop.
+"""The cost of ``fl sim run`` of a script, against FedAvg in one plain loop, and that of its rehearsal.
 
 python -m benchmarks.simulated_script [NAME ...] [--quick] [--json]
 
@@ -23,6 +23,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.support.report import Row, main
+from fl.commands.init import copy_script_module
 
 PROJECT = Path(__file__).parent / "apps/simulated_script"
 RUN = 'run = {{ rounds = {} }}\ntask = {{ name = "train.py", arguments = "{{data}}" }}\npopulation.data = "sites"\n'
@@ -69,12 +70,18 @@ def _cpu_s(arguments: Sequence[str], directory: Path) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _compare(name: str, fl: Sequence[str], num_sites: int, num_rounds: int, target: float | None, quick: bool) -> Row:
+@contextlib.contextmanager
+def _project(num_sites: int, num_rounds: int, num_images: int) -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as temporary:
         project = Path(shutil.copytree(PROJECT, Path(temporary, "project")))
-        _write_sites(project / "sites", num_sites, 600 if quick else 6000)
+        _write_sites(project / "sites", num_sites, num_images)
         (project / "run.toml").write_text(RUN.format(num_rounds))
-        journal = Path(temporary, "journal")
+        yield project
+
+
+def _compare(name: str, fl: Sequence[str], num_sites: int, num_rounds: int, target: float | None, quick: bool) -> Row:
+    with _project(num_sites, num_rounds, 600 if quick else 6000) as project:
+        journal = project.with_name("journal")
         plain_s = _cpu_s(["plain.py", "sites", str(num_rounds)], project)
         simulated_s = _cpu_s([*fl, "sim", "run", "run.toml", "--out", str(journal)], project)
         starts = sum(log.read_text().count("started") for log in journal.glob("site-files/*.log"))
@@ -101,5 +108,16 @@ def beyond_memory(quick: bool) -> Iterator[Row]:
     yield _compare("script_beyond_memory", FL_ON_SMALL_COMPUTER, 20, 2, None, quick)
 
 
+def rehearsal(quick: bool) -> Iterator[Row]:
+    """``fl run check --data`` on 300 images, against two epochs of the script by hand."""
+    with _project(1, 2, 60 if quick else 300) as project:
+        rehearsal_s = _cpu_s([*FL, "run", "check", "run.toml", "--data", "sites/site-0"], project)
+        copy_script_module(project)
+        alone_s = _cpu_s(["train.py", "sites/site-0"], project)
+    ratio = rehearsal_s / alone_s
+    baseline = f"{rehearsal_s:.1f} s against {alone_s:.1f} s for the script by hand"
+    yield Row("script_rehearsal", ratio, "times", baseline, "–", "≤ 3", ratio <= 3)
+
+
 if __name__ == "__main__":
-    main(str(__doc__), [sites_3, sites_20, beyond_memory])
+    main(str(__doc__), [sites_3, sites_20, beyond_memory, rehearsal])

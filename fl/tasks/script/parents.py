@@ -1,4 +1,4 @@
-"""Forks the scripts of simulated sites from a parent that has imported their libraries, and nothing of the project.
+"""Forks the scripts of a simulation or a rehearsal from a parent that has imported only their libraries.
 
 The parent is a launcher, started as the first site's script would be. ``shared_imports`` decides what it imports, and
 ``fedfleet_site.forking`` is its code. Whenever a fork could differ from a new interpreter, there is no fork.

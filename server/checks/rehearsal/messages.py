@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from pathlib import Path
 
+from fl.projects.script import is_script
 from fl.runfile import RunConfig
 from fl.tasks.interface.rehearsal_evidence import Evidence, Sets
 
@@ -35,6 +36,16 @@ class Order:
     state: Path
     steps: tuple[Step, ...]
     describes_sets: bool
+
+    def path(self, suffix: str) -> Path:
+        """Return the path of one of this order's files."""
+        return (self.models / self.steps[0].name).with_suffix(suffix)
+
+    @property
+    def may_stay(self) -> bool:
+        """Whether one process takes all steps. A script's does, because that is how it trains alone."""
+        wants_to_stay = bool(self.config.run.keep_loaded) or is_script(self.config.task["name"])
+        return wants_to_stay and not self.config.privacy
 
     @property
     def is_per_example(self) -> bool:

@@ -1,7 +1,8 @@
 """Runs a rehearsal's trainings, and prints its answers.
 
-Each process is a new interpreter in a new copy of the bundle, so that it shares neither files nor Python's hash seed
-with another. Models are compared as arrays, so any trainer can be rehearsed.
+Each process has a new copy of the bundle, so that it shares no files with another. That of a task is a new interpreter,
+with a hash seed of its own. A script's hash seed is fixed, so its processes are forks, as in a simulation.
+Models are compared as arrays, so any trainer can be rehearsed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import pickle
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -110,15 +111,18 @@ class _Rehearsal:
         second = Step(name="second", start=first.name, round=2, seed=2)
         other_seed = Step(name="other-seed", start=INITIAL, seed=3)
         resumed = dataclasses.replace(second, name="resumed")
-        reseeded = self._process(other_seed, describes_sets=True)
-        if not reseeded.trainings:
-            restarted = self._process(resumed, describes_sets=True)
+        reseeding = self._order(other_seed, describes_sets=True)
+        if reseeding.is_per_example:
+            reseeded, restarted = self._outcomes(reseeding, self._order(resumed, describes_sets=True))
             return about_sets(reseeded.sets, restarted.sets, may_resample=False)
-        loaded = self._process(first, second)
-        restarted = self._process(resumed, state_of=first, describes_sets=True)
         diverted = dataclasses.replace(second, name="diverted", start=HALFWAY)
-        repeated = self._process(Step(name="again", start=INITIAL), diverted)
-        shifted = self._process(Step(name="shifted", start=HALFWAY))
+        reseeded, loaded, restarted, repeated, shifted = self._outcomes(
+            reseeding,
+            self._order(first, second),
+            self._order(resumed, state_of=first, describes_sets=True),
+            self._order(Step(name="again", start=INITIAL), diverted),
+            self._order(Step(name="shifted", start=HALFWAY)),
+        )
         trainings = Trainings(
             first=loaded.trainings[0],
             first_again=repeated.trainings[0],
@@ -130,10 +134,9 @@ class _Rehearsal:
         )
         return trainings.answers() | about_sets(reseeded.sets, restarted.sets, may_resample=True)
 
-    def _process(self, *steps: Step, state_of: Step | None = None, describes_sets: bool = False) -> OrderOutcome:
-        """Take some steps in a new process. It has no site state, or that of the process that began with a step."""
-        base = self.scratch / steps[0].name
-        order = Order(
+    def _order(self, *steps: Step, state_of: Step | None = None, describes_sets: bool = False) -> Order:
+        """Return some steps for a new process. It has no site state, or that of the process that began with a step."""
+        return Order(
             config=self.config,
             data=self.data,
             models=self.scratch,
@@ -141,26 +144,37 @@ class _Rehearsal:
             steps=steps,
             describes_sets=describes_sets,
         )
-        base.with_suffix(".order").write_bytes(pickle.dumps(order))
-        base.with_suffix(".access").write_bytes(pickle.dumps(self.access))
-        bundle = base.with_suffix(".bundle")
-        plugins.write_files(self.files, bundle)
+
+    def _outcomes(self, *orders: Order) -> list[OrderOutcome]:
+        """Carry out the orders in turn. Those of a script share an interpreter, because it has its own processes."""
+        groups = [orders] if is_script(self.config.task["name"]) else [(order,) for order in orders]
+        return [outcome for group in groups for outcome in self._process(group)]
+
+    def _process(self, orders: Sequence[Order]) -> list[OrderOutcome]:
+        for order in orders:
+            plugins.write_files(self.files, order.path(".bundle"))
+        first = orders[0]
+        first.path(".orders").write_bytes(pickle.dumps(orders))
+        first.path(".access").write_bytes(pickle.dumps(self.access))
         variables = task_variables.select(os.environ) if self.access else dict(os.environ)
-        with base.with_suffix(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
+        with first.path(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
             status = subprocess.run(
-                [sys.executable, "-P", "-c", _BOOTSTRAP, base.with_suffix(".access"), base.with_suffix(".order")],
-                cwd=bundle if self.files else None,
+                [sys.executable, "-P", "-c", _BOOTSTRAP, first.path(".access"), first.path(".orders")],
+                cwd=first.path(".bundle") if self.files else None,
                 env=variables | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 check=False,
             ).returncode
-        if not base.with_suffix(".outcome").exists():
-            last_line = base.with_suffix(".log").read_text(errors="replace").strip().rpartition("\n")[2]
+        return [self._read_outcome(order, status, first.path(".log")) for order in orders]
+
+    def _read_outcome(self, order: Order, status: int, log: Path) -> OrderOutcome:
+        if not order.path(".outcome").exists():
+            last_line = log.read_text(errors="replace").strip().rpartition("\n")[2]
             problem = f"the rehearsal's process ended with status {status}: {one_line(last_line, 300) or 'no output'}"
             raise TaskError(printable(problem), hint=self._hint(""))
-        outcome: OrderOutcome = pickle.loads(base.with_suffix(".outcome").read_bytes())  # noqa: S301  # from the child
+        outcome: OrderOutcome = pickle.loads(order.path(".outcome").read_bytes())  # noqa: S301  # from the child
         if outcome.error:
             raise TaskError(printable(f"in the rehearsal, {outcome.error}"), hint=self._hint(outcome.hint))
         self.warnings += outcome.warnings

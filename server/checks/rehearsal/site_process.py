@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
 import pickle
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -39,6 +40,8 @@ from fl.tasks.interface import loaded_parts, rehearsal_evidence
 from fl.tasks.interface.site import use_site
 from fl.tasks.keep_loaded.run import for_request
 from fl.tasks.runtime import work_directory
+from fl.tasks.script import loaded_script
+from fl.tasks.script.parents import Parents
 from fl.tasks.trainer.selection import trainer_of
 from fl.tasks.user_code.outline import of_task
 from fl.worker.job import WorkerJob
@@ -69,11 +72,8 @@ class _Session:
     def run(self) -> None:
         """Carry out the order, up to its first error."""
         order = self._order
-        # A script is also compared with one process for all rounds, because that is how it trains alone.
-        wants_to_stay = bool(self._config.run.keep_loaded) or is_script(self._config.task["name"])
-        may_stay = wants_to_stay and not self._config.privacy
         try:
-            with described_as(TaskProcess(may_stay=may_stay)), data_warnings.collect() as warnings:
+            with described_as(TaskProcess(may_stay=order.may_stay)), data_warnings.collect() as warnings:
                 if is_first := not (order.models / INITIAL).exists():
                     self._initialise()
                 for index, step in enumerate(() if order.is_per_example else order.steps):
@@ -145,7 +145,7 @@ class _Session:
         if (self._config.uses_site_state or is_private_script) and number:
             aggregated = number - 1 if isinstance(operation, Train) else number
             state = StateRef(run="rehearsal", round=aggregated, attempt=min(1, aggregated))
-        loaded = for_request("rehearsal", self._create_task)
+        loaded = for_request(self._bundle, self._create_task)
         store = DirectoryStore(self._order.state, durable=False)
         last_round = max((step.round for step in self._order.steps), default=None)
         worker = _RaisingWorker(loaded.task, training, self._site(), policy=OPEN, store=store, last_round=last_round)
@@ -196,7 +196,7 @@ class _Session:
     def _test(self) -> None:
         """Try a final test, whose failure a run would meet only after its last round."""
         self._stage = "the final test"
-        task = for_request("rehearsal", self._create_task).task
+        task = for_request(self._bundle, self._create_task).task
         if with_task_study(self._config, of_task(task)).evaluation.final_test:
             arrays = self._read(INITIAL)
             digest = vector_digest(vector_of(arrays)).hex()
@@ -221,11 +221,28 @@ class _Session:
         write_arrays(self._order.models / name, Layout.of(arrays), [vector_of(arrays)], durable=False)
 
 
+@contextlib.contextmanager
+def _in_own_bundle(order: Order, scripts: loaded_script.Processes) -> Iterator[None]:
+    """Give a script a new process and a new copy of its project during the block."""
+    os.chdir(order.path(".bundle"))
+    log = order.path(".script-log")
+    place = loaded_script.Place(processes=scripts, directory=Path.cwd(), may_stay=order.may_stay, log=log)
+    with loaded_script.placed(place):
+        yield
+    scripts.end(place.directory)
+
+
 def _main() -> None:
     path = Path(sys.argv.pop())  # a task sees no arguments
-    session = _Session(pickle.loads(path.read_bytes()))  # noqa: S301  # from the parent
-    session.run()
-    path.with_suffix(".outcome").write_bytes(pickle.dumps(session.outcome))
+    scripts = loaded_script.Processes(parents=Parents())
+    for order in pickle.loads(path.read_bytes()):  # noqa: S301  # from the parent
+        with _in_own_bundle(order, scripts) if is_script(order.config.task["name"]) else contextlib.nullcontext():
+            session = _Session(order)
+            session.run()
+        order.path(".outcome").write_bytes(pickle.dumps(session.outcome))
+        if session.outcome.error:
+            break
+    scripts.close()
     os._exit(0)  # without waiting for the task's threads
 
 

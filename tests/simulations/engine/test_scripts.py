@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 import fl
+from fl import cli
 from fl.errors import TooFewSitesError
 from fl.tasks.script import shared_imports
 from fl.tasks.script.parents import Parents
@@ -122,6 +123,19 @@ def test_a_site_with_other_variables_than_the_parent_starts_a_new_interpreter(tm
 def test_the_end_of_a_fork_is_reported(tmp_path, line, message):
     with pytest.raises(TooFewSitesError, match=message):
         simulate(tmp_path, script(inside=line))
+
+
+def test_a_rehearsals_processes_have_one_parent_and_their_own_files(tmp_path, capsys):
+    mark = "assert not os.path.exists('mark'); open('mark', 'w').close()"
+    count = "print(os.getppid(), os.getpid(), file=open('../starts', 'a'), flush=True)"
+    stop = """\
+starts = np.loadtxt('../starts', ndmin=2)
+if os.getcwd().endswith('shifted.bundle'):
+    is_fork = '--parent' in sys.orig_argv
+    sys.exit(f'{len(starts)} starts, {len(set(starts[:, 0]))} parent, fork: {is_fork}')"""
+    run_file = project(tmp_path, script(before=f"{mark}\n{count}\n{stop}"))
+    assert cli.run(["run", "check", str(run_file), "--data", str(tmp_path / "sites/north")])
+    assert "5 starts, 1 parent, fork: True" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_run_continues_with_new_interpreters_if_the_parent_is_killed(tmp_path):

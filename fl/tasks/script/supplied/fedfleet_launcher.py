@@ -108,7 +108,7 @@ def _prepare_imports(path: str) -> None:
 
 
 def _serve_forks() -> None:
-    """Be the parent of a simulation's scripts. Return only in a fork, with the command line of its script."""
+    """Be the parent of several scripts. Return only in a fork, with the command line of its script."""
     if TYPE_CHECKING:
         from fl.tasks.script.supplied.fedfleet_site import forking
     else:
@@ -147,13 +147,13 @@ def _run_ranks(allowed: str, port: str, *arguments: str) -> None:
 
 
 def _main() -> None:
+    refusals.explain_network_errors()
     is_fork = sys.argv[1] == "--parent"
     if is_fork:
         _serve_forks()
     site = connection.Connection()
     site.send({"kind": "launcher"})
     _start_watchdog(site.socket)
-    refusals.explain_network_errors()
     del sys.argv[0]
     try:
         if sys.argv[0] == "--torchrun":

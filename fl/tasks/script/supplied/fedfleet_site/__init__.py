@@ -3,7 +3,7 @@
 ``session`` carries out the site's orders, for ``plain_loop`` and for ``fitting``, which has an adapter for each
 library. ``objects`` finds what training has changed, ``memory`` stores it, and ``position`` continues the data.
 ``variables``, ``records``, ``followers`` and ``trial`` serve a plain loop, and ``proximal`` is FedProx.
-``forking`` serves a simulation. ``docs/design/scripts.md`` has the reasons.
+``forking`` shares the imports. ``docs/design/scripts.md`` has the reasons.
 """
 
 import os

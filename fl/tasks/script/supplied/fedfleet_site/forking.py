@@ -1,4 +1,4 @@
-"""The parent from which a simulation forks its sites' scripts. ``fl.tasks.script.parents`` is the other end.
+"""The parent from which a simulation or a rehearsal forks scripts. ``fl.tasks.script.parents`` is the other end.
 
 Each order and each answer is a line of JSON. The first order names the imports. Each later one asks for a fork, or for
 a fork's exit status. A fork is reaped only then, so that its id cannot pass to another process unnoticed.
