@@ -18,6 +18,9 @@ from fl.queries.limbs import FLOAT_UNIT, fixed_point
 HEADROOM = 400
 """Values are scaled to below ``2**400`` before they are added, so that their squares neither overflow nor vanish."""
 
+_FEW_VALUES = 100
+"""Up to this many values, ``math.fsum`` is faster than a pass of NumPy."""
+
 
 def sums(values_N: F64) -> tuple[int, int]:
     """The sum of finite values to 106 bits, and their sum of squares to 53 bits of its part about the mean."""
@@ -26,7 +29,7 @@ def sums(values_N: F64) -> tuple[int, int]:
         return 0, 0
     exponent = math.frexp(float(np.abs(values_N).max()))[1] - HEADROOM
     scaled_N = np.ldexp(values_N, -exponent)
-    terms = scaled_N.tolist()
+    terms = _partial_sums(scaled_N)
     rounded = math.fsum(terms)
     remainder = math.fsum([*terms, -rounded])
     total = _shifted(fixed_point(rounded) + fixed_point(remainder), exponent)
@@ -45,6 +48,23 @@ def mean_and_deviation(count: int, total: int, squares: int) -> tuple[float, flo
     """
     variance = max(0, count * squares - total * total) // (count * max(1, count - 1))
     return total / (count << FLOAT_UNIT), math.isqrt(variance) / (1 << FLOAT_UNIT)
+
+
+def _partial_sums(values_N: F64) -> list[float]:
+    """Return a few numbers that have exactly the same sum as the values, which must be far from overflowing.
+
+    Adding and subtracting a large power of two splits off each value's leading bits, and those add up without rounding
+    (ExtractVector of Rump, Ogita and Oishi, 2008).
+    """
+    terms = []
+    while np.count_nonzero(is_left_N := values_N != 0) > _FEW_VALUES:
+        largest = float(max(values_N.max(), -values_N.min()))
+        power = math.ldexp(1, math.frexp(largest)[1] + len(values_N).bit_length() + 1)
+        leading_N = values_N + power
+        leading_N -= power
+        terms.append(float(leading_N.sum()))
+        values_N = np.subtract(values_N, leading_N, out=leading_N)
+    return terms + values_N[is_left_N].tolist()
 
 
 def _shifted(value: int, bits: int) -> int:
