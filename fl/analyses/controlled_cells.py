@@ -43,7 +43,7 @@ class Cell:
     """Whether a formula forms it, so that the table's columns do not show it."""
 
     def people(self, rows: Rows) -> int:
-        return len(np.unique(rows._person_keys()[self.select(rows)]))
+        return rows._count_people(self.select(rows))
 
 
 ALL = Cell("a complete row", "add sites", lambda rows: np.ones(len(rows), np.bool_))
@@ -81,6 +81,8 @@ def where(column: str, test: Callable[[F64], npt.NDArray[np.bool_]], what: str, 
 
     def select(rows: Rows) -> npt.NDArray[np.bool_]:
         is_known_N = ~np.isnan(rows[column])
+        if is_known_N.all():
+            return test(rows[column])
         is_selected_N = np.zeros(len(rows), np.bool_)
         is_selected_N[is_known_N] = test(rows[column][is_known_N])
         return is_selected_N

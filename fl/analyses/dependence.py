@@ -17,6 +17,7 @@ from fl.analyses.codec import Field, Integers
 from fl.analyses.rows import Rows
 from fl.analyses.steps import FitOptions, Step, Total
 from fl.arrays import F64, I64
+from fl.data import people_counts
 from fl.errors import RunError
 
 KEY = "dependence"
@@ -68,7 +69,7 @@ def answer(step: Step, rows: Rows, weights: str | None = None) -> dict[str, npt.
     if rows._unnamed:
         rows._unnamed.warn_of_dependence()
     has_fractions = bool(weights and (rows[weights] % 1).any())
-    return {KEY: [len(np.unique(rows._cluster_keys())), has_fractions]}
+    return {KEY: [people_counts.distinct(rows._cluster_keys()), has_fractions]}
 
 
 def sum_by_cluster(values_NK: F64, cluster_N: I64) -> F64:

@@ -46,8 +46,7 @@ def answer(gaps: Sequence[Gap], rows: Rows) -> I64:
         is_alike_N = np.all([term.evaluate(blanked) == term.evaluate(rows.values) for term in gap.terms], axis=0)
         for select in gap.groups:
             is_member_N = select(rows) & is_alike_N
-            people = np.unique(rows._person_keys()[is_member_N])
-            counts += [int(is_missing_N[is_member_N].any()), len(people)]
+            counts += [int(is_missing_N[is_member_N].any()), rows._count_people(is_member_N)]
     return np.array(counts, np.int64)
 
 

@@ -3,7 +3,7 @@
 A quartile interpolates between two order statistics. By Cantelli's inequality, both are within two standard deviations
 of the mean. Each sum counts the rounded values around the current estimate of each, with up to two more decimal places.
 
-Shape letters: N rows, C numeric columns, G groups, R order statistics, B bins, Q quartiles.
+Shape letters: N rows, V distinct values, C numeric columns, G groups, R order statistics, B bins, Q quartiles.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ BINS = 2 * REACH + 1
 """The first and the last bin hold all values outside the window."""
 
 
-def count(values_N: F64, centre: float, exponent: float) -> I64:
-    """At a site: count the known values, rounded to multiples of ``10**exponent``, around a centre in that unit."""
-    offsets_N = np.rint(values_N / 10.0**exponent) - centre
-    return np.bincount(np.clip(offsets_N[~np.isnan(offsets_N)], -REACH, REACH).astype(np.int64) + REACH, minlength=BINS)
+def count(values_N: F64, centres_R: F64, exponent: float) -> I64:
+    """At a site: count the known values, rounded to multiples of ``10**exponent``, around each centre in that unit."""
+    rounded_V, rows_V = np.unique(np.rint(values_N[~np.isnan(values_N)] / 10.0**exponent), return_counts=True)
+    bins = (np.clip(rounded_V - centre, -REACH, REACH).astype(np.int64) + REACH for centre in centres_R)
+    return np.array([np.bincount(bin_V, rows_V, BINS) for bin_V in bins], np.int64)
 
 
 def search(moments: F64, is_wanted_CG: npt.NDArray[np.bool_]) -> Fit[tuple[F64, F64]]:

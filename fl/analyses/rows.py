@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.data import data_warnings, identities, tables
+from fl.data import data_warnings, identities, people_counts, tables
 from fl.data.expressions import Expression
 from fl.data.tables.patients import Patients
 from fl.errors import TaskError
@@ -25,6 +25,8 @@ from fl.tasks.builtin.filter_coding import find_miscoded
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.tabular_split import split_rows
 from fl.tasks.shards import Part
+
+T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +59,25 @@ class Rows:
     _min_cell: int = 1
     _unnamed: Patients | None = None
     """Patients with several of these rows, in a column that the run file does not name."""
+    _memo: dict[str, object] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
+
+    def _memoise(self, name: str, compute: Callable[[], T]) -> T:
+        """Return ``compute()``, or its earlier result for this object, which ``row_cache`` keeps during a fit."""
+        if name not in self._memo:
+            self._memo[name] = compute()
+        return cast("T", self._memo[name])
+
+    def _count_people(self, is_selected_N: row_filter.Mask) -> int:
+        """Return the number of distinct ``_person_keys`` among some rows."""
+        if self._persons is None:
+            return int(np.count_nonzero(is_selected_N))
+        return people_counts.distinct(self._persons[is_selected_N])
+
+    def _person_shares(self, is_selected_N: row_filter.Mask) -> I64:
+        """Return ``people_counts.shares`` of some rows."""
+        if self._persons is None:
+            return np.full(np.count_nonzero(is_selected_N), people_counts.PERSON)
+        return people_counts.shares(self._persons[is_selected_N])
 
     def _person_keys(self) -> I64:
         """Return each row's key in the owner's ``id_column``; without one, each row is a person."""
@@ -181,13 +202,13 @@ class TableSource(Tabular):
         empty = []
         for name in (*self._filter_columns(), *(_nullable or ())):
             known = site_rows[~np.isnan(self._read_operand(table, name)[site_rows])]
-            if len(known if people_N is None else np.unique(people_N[known])) < site.access.min_cell:
+            if (len(known) if people_N is None else people_counts.distinct(people_N[known])) < site.access.min_cell:
                 empty.append(name)
         unnamed = self._unnamed_patients(table, site)
         return Rows(
             values={name: values_N[included] for name, values_N in screening.values.items()},
             groups=table.keys(self.group)[included] if self.group else None,
-            people=len(np.unique(table.keys(person)[included])) if person else None,
+            people=people_counts.distinct(table.keys(person)[included]) if person else None,
             dropped=len(selected) - len(included),
             _excluded=unmet + missing,
             _by_cause=row_filter.narrow(part_rows, causes, people_N)[1],

@@ -7,6 +7,7 @@ Q quartiles. The only level of a numeric column is its known values.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -106,31 +107,32 @@ class TableOne(Analysis):
         """See ``fields``."""
         members = [np.ones(len(rows), np.bool_)]
         members += [rows[self.by] == level for level in range(len(self._groups()) - 1)] if self.by else []
+        indices: list[slice | I64] = [slice(None), *map(np.flatnonzero, members[1:])]  # faster than masks
         if step.name == quartiles.STEP:
             shape = len(self._numeric()), len(members), quartiles.RANKS
             centres = read_vector(step, "centres", math.prod(shape)).reshape(shape)
             if (np.abs(exponents_C := read_vector(step, "exponents", shape[0])) > 308).any():
                 raise invalid_argument("exponents")
             columns = [rows[name] for name in self._numeric()]
-            places = np.ndindex(*shape)
             bins = [
-                quartiles.count(columns[c][members[g]], float(centres[c, g, r]), float(exponents_C[c]))
-                for c, g, r in places
+                quartiles.count(columns[c][indices[g]], centres[c, g], float(exponents_C[c]))
+                for c, g in np.ndindex(*shape[:2])
             ]
             return {"bins": bins}
         found: dict[str, Any] = {}
-        people_N, source = rows._person_keys(), self.source()
-        shares = [people_counts.shares(people_N[is_member]) for is_member in members]
+        source = self.source()
+        shares = [rows._person_shares(is_member).astype(np.float64) for is_member in members]
+        people = [None if rows._persons is None else rows._persons[index] for index in indices]
         for name in self._described():
-            size, is_known = self._size(name), ~np.isnan(rows[name])
-            level_N = np.where(is_known, rows[name] if self._levels(name) else 0, size - 1).astype(np.int64)
+            size, by_group = self._size(name), [rows[name][index] for index in indices]
+            levels = (np.where(np.isnan(it), size - 1, it if self._levels(name) else 0) for it in by_group)
             found[f"levels {name}"] = [
-                [np.bincount(level_N[is_member], weights, size) for weights in (None, own)]
-                for is_member, own in zip(members, shares, strict=True)
+                [np.bincount(level_N.astype(np.int64, copy=False), weights, size) for weights in (None, own)]
+                for level_N, own in zip(levels, shares, strict=True)
             ]
             if not self._levels(name):
-                found[f"moments {name}"] = np.where(members, rows[name], np.nan).T
-                known = [Rows(values={name: rows[name][it]}, _persons=people_N[it]) for it in is_known & members]
+                found[f"moments {name}"] = _side_by_side(by_group)
+                known = map(functools.partial(_known_rows, name), by_group, people)
                 cells = [controlled_cells.ALL, *controlled_cells.of_columns(source, [name])]
                 found[f"cells {name}"] = [[cell.people(own) for cell in cells] for own in known]
         return found
@@ -227,6 +229,20 @@ class TableOne(Analysis):
 
     def _groups(self) -> list[str]:
         return [ALL, *(self._levels(self.by) if self.by else ())]
+
+
+def _known_rows(name: str, values_N: F64, people_N: I64 | None) -> Rows:
+    """Return the rows of one column that have a value."""
+    is_known_N = ~np.isnan(values_N)
+    return Rows(values={name: values_N[is_known_N]}, _persons=None if people_N is None else people_N[is_known_N])
+
+
+def _side_by_side(columns: Sequence[F64]) -> F64:
+    """Return columns of different lengths as a matrix that is padded with NaN."""
+    values_GN = np.full((len(columns), max(map(len, columns))), np.nan)
+    for padded_N, column in zip(values_GN, columns, strict=True):
+        padded_N[: len(column)] = column
+    return values_GN.T
 
 
 def _as_people(count: int) -> str:

@@ -21,6 +21,12 @@ PERSON = 1 << SHARE_BITS
 """The sum of one person's shares. Shares are integers, so that their sums do not depend on the order of the rows."""
 
 
+def distinct(people_N: npt.NDArray[Any]) -> int:
+    """Return the number of distinct people. It sorts, because a plain ``np.unique`` hashes, which is much slower."""
+    ordered_N = np.sort(people_N)
+    return int(np.count_nonzero(ordered_N[1:] != ordered_N[:-1])) + min(1, len(ordered_N))
+
+
 def count(cells_N: I64, people_N: npt.NDArray[Any], num_cells: int = 0) -> I64:
     """Return the number of distinct people in each cell."""
     first = np.unique(_pairs(cells_N, people_N), return_index=True)[1]

@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import I64, Arrays
+from fl.data import people_counts
 from fl.errors import ConfigError, TaskError
 from fl.protocol.contributors import Part
 from fl.queries import suppression
@@ -102,7 +103,7 @@ class _Pass(Query):
         groups_V = np.repeat(data.people_N, num_values // max(1, len(data.people_N)))
         return Survey(
             rows=num_values,
-            people=len(np.unique(data.people_N)),
+            people=people_counts.distinct(data.people_N),
             groups=groups_V if self.call.is_grouped else None,
             columns=columns,
             values={column.name: values_V for column, values_V in zip(columns, values_CV, strict=True)},

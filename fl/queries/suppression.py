@@ -288,7 +288,7 @@ def _numbers(values_N: F64, groups_N: npt.NDArray[Any], min_cell: int) -> F64:
     """Hide a few present or missing values, and a few rare values, whose count the exact sums would reveal."""
 
     def is_small(mask_N: npt.NDArray[np.bool_]) -> bool:
-        return len(np.unique(groups_N[mask_N])) < min_cell
+        return people_counts.distinct(groups_N[mask_N]) < min_cell
 
     is_missing_N = np.isnan(values_N)
     if is_small(~is_missing_N):

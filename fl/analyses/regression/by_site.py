@@ -181,4 +181,4 @@ def _is_large(task: Regression, rows: Rows, terms_NK: F64, min_cell: float) -> b
     levels_N, is_factor = levels_N.ravel(), len(counts) <= terms_NK.shape[1] + 1
     cells = [levels_N == level for level in range(len(counts))] if is_factor else [levels_N != counts.argmax()]
     outcomes = task.informative_outcomes(rows)
-    return all(len(np.unique(rows._person_keys()[cell & (it > 0)])) >= min_cell for cell in cells for it in outcomes)
+    return all(rows._count_people(cell & (it > 0)) >= min_cell for cell in cells for it in outcomes)

@@ -91,11 +91,11 @@ def count_levels(task: Regression, step: Step, rows: Rows) -> dict[str, npt.Arra
     """At a site: return each level's rows, events, people with an event, and people with a non-event."""
     if not step.arguments.get(_BY_LEVEL):
         return {}
-    outcomes, people_N = [*task._outcomes(rows), *np.zeros((2, len(rows)))][:2], rows._person_keys()
+    outcomes = [*task._outcomes(rows), *np.zeros((2, len(rows)))][:2]
     counts = []
     for term, value in _levels(task):
         is_level_N = rows[term.column] == value
-        people = [len(np.unique(people_N[is_level_N & (outcome_N > 0)])) for outcome_N in outcomes]
+        people = [rows._count_people(is_level_N & (outcome_N > 0)) for outcome_N in outcomes]
         counts += [is_level_N.sum(), outcomes[0][is_level_N].sum(), *people]
     return {_BY_LEVEL: counts}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from fl.arrays import I64
-from fl.data import tables
+from fl.data import people_counts, tables
 from fl.data.data_warnings import DataWarning
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
@@ -33,7 +33,7 @@ def find_miscoded(task: TabularData, table: tables.Table, rows: I64, site: Site)
             continue
         people_N = table.keys(person)[rows] if person else rows
         indices_N = task._read_operand(table, column)[rows]
-        people_L = [len(np.unique(people_N[indices_N == index])) for index in range(len(levels) + 1)]
+        people_L = [people_counts.distinct(people_N[indices_N == index]) for index in range(len(levels) + 1)]
         lacking = [level for level, people in zip(levels, people_L, strict=False) if people < site.access.min_cell]
         if lacking and people_L[-1] >= site.access.min_cell:
             row = table.row(int(rows[np.argmax(indices_N == len(levels))]))

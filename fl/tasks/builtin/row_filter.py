@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import I64
+from fl.data import people_counts
 from fl.data.grammar import Node, parse
 from fl.errors import ConfigError
 
@@ -84,5 +85,5 @@ def narrow(rows: I64, tests: Iterable[Mask], people_N: I64 | None = None) -> tup
     excluded = []
     for passes_N in tests:
         failed, rows = rows[~passes_N[rows]], rows[passes_N[rows]]
-        excluded.append((len(failed), len(failed if people_N is None else np.unique(people_N[failed]))))
+        excluded.append((len(failed), len(failed) if people_N is None else people_counts.distinct(people_N[failed])))
     return rows, tuple(excluded)

@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from fl.arrays import F64, I64
-from fl.data import tables
+from fl.data import people_counts, tables
 from fl.data.holdout import holdout_of
 from fl.data.tables import days
 from fl.errors import TaskError
@@ -60,7 +60,7 @@ def summarise(task: TabularData, site: Site) -> DataSummary:
     return DataSummary(
         training=0 if parts is None else len(parts["training"]),
         evaluation=0 if parts is None else len(parts["evaluation"]),
-        groups=None if groups is None else len(np.unique(groups)),
+        groups=None if groups is None else people_counts.distinct(groups),
         classes=classes,
         columns=tuple(columns),
         notes=tuple(notes),

@@ -6,10 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-import numpy as np
-
 from fl.arrays import F64
-from fl.data import tables
+from fl.data import people_counts, tables
 from fl.data.holdout import holdout_of
 from fl.errors import TaskError
 from fl.tasks.base import Site
@@ -71,7 +69,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     return Survey(
         rows=len(site_rows),
         groups=groups,
-        people=None if groups is None or not site.people_column(task.group) else len(np.unique(groups)),
+        people=None if groups is None or not site.people_column(task.group) else people_counts.distinct(groups),
         columns=columns,
         values={name: values[site_rows] for name, values in readable.items()},
         unreadable=unreadable,
