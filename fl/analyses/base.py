@@ -28,6 +28,7 @@ from fl.system.files import convert_paths
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.data import repeated_reads
 from fl.tasks.data.summary import DataSummary, format_error
 from fl.tasks.data.survey import Problems
 from fl.tasks.shards import Part
@@ -252,13 +253,17 @@ class Analysis(TableOptions, SelfEvaluating):
         self.check_rows(rows)
         return rows
 
+    def _read_for_check(self, site: Site) -> Rows:
+        """Return ``read(site)``, which the steps of one data check share."""
+        return repeated_reads.read_once("rows", self, site, lambda: self.read(site))
+
     def survey(self, site: Site) -> Survey:
         """See ``Task``."""
         survey = self.source().survey(site)
         try:
             # Where privacy applies, a refusal must not depend on one record.
             if not (survey.refused or site.secret or site.access.is_lenient):
-                self.read(site)
+                self._read_for_check(site)
         except TaskError as err:
             problems = Problems()
             problems.add(err)

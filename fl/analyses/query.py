@@ -7,12 +7,9 @@ changed, but not whose. In a study, the fields are the complete answers of the u
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import hashlib
-import itertools
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
@@ -22,6 +19,7 @@ from fl.analyses.base import Analysis
 from fl.analyses.codec import BITS, Field, Integers
 from fl.analyses.errors import naming
 from fl.analyses.omissions import Omission
+from fl.analyses.row_cache import ROWS
 from fl.analyses.rows import Rows
 from fl.analyses.steps import Step, Total
 from fl.analyses.study import Study
@@ -47,42 +45,6 @@ PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
 
 _JOINED = "parts"
 """The step of a study's query."""
-
-_MAX_CACHED_BYTES = 256 << 20
-"""For all sites together, of which a simulation has many in one process."""
-
-_MAX_CHECKED_FILES = 1000
-"""A directory with more entries is not checked for changes, so its table is read for each sum."""
-
-
-class _RowCache:
-    """The rows of the latest fit, by site and analysis, because reading a table takes longer than most sums.
-
-    The rows are read again if the fit, the task, the owner's settings or a file of the site's data differs. A change
-    that the file system does not show leaves the fit valid, because all of its sums then still cover the same rows.
-    """
-
-    def __init__(self) -> None:
-        self._fit, self._size_bytes = "", 0
-        self._entries: dict[tuple[str, str], tuple[str, Rows]] = {}
-
-    def read(self, fit: str, analysis: Analysis, site: Site) -> Rows:
-        """Return ``analysis.read(site)``, or a copy of its earlier result."""
-        if fit != self._fit:
-            self._fit, self._size_bytes, self._entries = fit, 0, {}
-        key = site.id, repr(to_dict(analysis))
-        version, known = _rows_version(analysis, site), self._entries.get(key)
-        if known and known[0] == version:
-            return copy.deepcopy(known[1])
-        rows = analysis.read(site)
-        size_bytes = 8 * len(rows) * (len(rows.values) + 2) + 1024
-        if version and self._size_bytes + size_bytes <= _MAX_CACHED_BYTES:
-            self._entries[key] = version, copy.deepcopy(rows)
-            self._size_bytes += size_bytes
-        return rows
-
-
-ROWS = _RowCache()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -202,7 +164,7 @@ class AnalysisQuery(Query):
         digest, largest = hashlib.sha256(), (0, 0)
         for part in parts.values():
             rows = ROWS.read(self.fit, part, site)
-            digest.update(rows.digest())
+            digest.update(_rows_digest(rows))
             largest = max(largest, (len(rows), rows.people or 0))
         checksum = int.from_bytes(digest.digest()[:CHECKSUM_BYTES], "little")
         return np.concatenate([np.array(self.head(*largest), np.int64), PREFIX.encode([0, checksum, 0]), *answers])
@@ -274,7 +236,7 @@ class AnalysisQuery(Query):
             parts, has_overflow = [field.encode(values[name]) for name, field in fields.items()], False
         except OverflowError:
             parts, has_overflow = [np.zeros(field.size, np.int64) for field in fields.values()], True
-        checksum = int.from_bytes(rows.digest()[:CHECKSUM_BYTES], "little")
+        checksum = int.from_bytes(_rows_digest(rows)[:CHECKSUM_BYTES], "little")
         head = np.array(self.head(len(rows), rows.people), np.int64)
         return np.concatenate([head, PREFIX.encode([rows.dropped, checksum, has_overflow]), *parts])
 
@@ -324,19 +286,5 @@ def _digest(arrays: Arrays | None) -> str | None:
     return vector_digest(vector_of(arrays)).hex() if arrays else None
 
 
-def _rows_version(analysis: Analysis, site: Site) -> str:
-    """Return a digest of everything that selects a site's rows; empty if its files cannot be checked."""
-    source = site.data_dir or analysis.path
-    if source is None:
-        return ""
-    try:
-        paths = [Path(source), *itertools.islice(Path(source).rglob("*"), _MAX_CHECKED_FILES)]
-        files = sorted((str(path), (it := path.stat()).st_ino, it.st_size, it.st_ctime_ns) for path in paths)
-    except OSError:
-        return ""
-    if len(files) > _MAX_CHECKED_FILES:
-        return ""
-    task = type(analysis).__qualname__, to_dict(analysis)
-    settings = task, site.partition_id, site.num_partitions, site.split, site.task, site.access, site.secret
-    examples = b"" if site.examples is None else site.examples.tobytes()
-    return hashlib.sha256(repr((settings, files)).encode() + examples).hexdigest()
+def _rows_digest(rows: Rows) -> bytes:
+    return rows._memoise("digest", rows.digest)

@@ -15,7 +15,8 @@ import numpy as np
 from fl.analyses import Analysis, controlled_cells, coverage, incomplete
 from fl.analyses.errors import naming
 from fl.analyses.omissions import Omission
-from fl.analyses.query import ROWS, AnalysisQuery
+from fl.analyses.query import AnalysisQuery
+from fl.analyses.row_cache import ROWS
 from fl.analyses.study import Study
 from fl.data import data_warnings, people_counts
 from fl.errors import TaskError
@@ -155,7 +156,10 @@ def check_parts(job: DecodedRequest) -> set[str]:
     withheld: set[str] = set()
     for name, part in task._parts().items():
         with naming(name):
-            rows = ROWS.read(query.fit, part, job.site) if isinstance(query, AnalysisQuery) else part.read(job.site)
+            if isinstance(query, AnalysisQuery):
+                rows = ROWS.read(query.fit, part, job.site)
+            else:
+                rows = part._read_for_check(job.site)
             try:
                 check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=name in subgroups)
             except PolicyError:

@@ -25,7 +25,7 @@ from fl.queries import Readiness
 from fl.queries.suppression import People, counting_people, suppress_evaluation, suppress_sums
 from fl.secagg.clipping_flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
-from fl.tasks.data import batches, holdout_marks
+from fl.tasks.data import batches, holdout_marks, repeated_reads
 from fl.tasks.data.class_counts import classes_and_people, count_classes
 from fl.tasks.data.loading import loaders, uncounted
 from fl.tasks.interface import loaded_parts, opt_in
@@ -97,7 +97,8 @@ def _dispatch(job: WorkerJob) -> Result:
         case operations.Ping() as operation:
             return _ping(job, operation)
         case operations.CheckData(with_counts=with_counts):
-            return _check_data(job, with_counts)
+            with repeated_reads.shared() if isinstance(job.task, Analysis) else contextlib.nullcontext():
+                return _check_data(job, with_counts)
         case operations.CountClasses(only_weight=True):
             return _rounded_weight(job)
         case operations.CountClasses() as operation:

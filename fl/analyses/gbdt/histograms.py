@@ -6,14 +6,15 @@ model, are then the same for every division of the rows among sites.
 A histogram has one cell for each bin of each column, and after a column's bins one cell for its missing values.
 
 Shape letters: N rows, C columns, T trees that are growing, K cells of a histogram, M nodes of the deepest level,
-S statistics (gradient, Hessian, count, and the shares of people if they are counted).
+S statistics (gradient, Hessian, count, and the shares of people if they are counted), G groups of trees,
+J combinations of the nodes of a group.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -21,6 +22,7 @@ import numpy.typing as npt
 from fl.analyses.codec import Field, Integers, pack_float64
 from fl.analyses.controlled_cells import SHARES
 from fl.analyses.gbdt.binning import LAST_EDGE
+from fl.analyses.gbdt.row_state import BinnedColumns, Nodes, RowState
 from fl.analyses.gbdt.trees import Bools, Forest, invalid_tensor, read_float64, read_integers
 from fl.analyses.steps import Step, Total
 from fl.arrays import F64, I64
@@ -31,6 +33,9 @@ FRACTION_BITS = 20
 UNIT = 2.0**-FRACTION_BITS
 MAX_ROWS = (1 << 28) - 1
 """With more rows, a sum of gradients does not fit ``Integers``."""
+
+_MAX_JOINT_BITS = 8
+"""A group of trees has up to 256 combinations of nodes, so that a column's histograms stay in the CPU cache."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,42 +102,59 @@ class HistogramRequest:
     def size(self) -> int:
         return int(self.is_open.sum() * self.cells + self.is_open.shape[1])
 
-    def answer(self, values_NC: F64, target_N: F64, *, is_binary: bool) -> dict[str, npt.ArrayLike]:
+    def answer(self, state: RowState, target_N: F64, *, is_binary: bool) -> dict[str, npt.ArrayLike]:
         """Compute a site's part of ``fields``."""
         forest = self.forest
-        score_N, leaf_TN = forest.apply(values_NC, last=len(self.levels))
+        score_N, nodes = state.advance(forest, self.levels)
         if is_binary:
             loss_N, weights = _log_loss(forest.base + score_N, target_N)
         else:
             loss_N, weights = _squared_error(score_N, (target_N - forest.base) / forest.scale)
-        return self.histograms(values_NC, leaf_TN, weights) | {"loss": np.rint(loss_N / UNIT).sum()}
+        sums = self._add_up(state.bins, nodes, [*weights.values(), None])
+        return dict(zip([*weights, "counts"], sums, strict=True)) | {"loss": np.rint(loss_N / UNIT).sum()}
 
-    def histograms(
-        self, values_NC: F64, leaf_TN: I64, weights: Mapping[str, npt.NDArray[Any]]
-    ) -> dict[str, npt.ArrayLike]:
-        """Return the sum of each weight in each cell, and the ``counts`` of rows."""
-        forest, cells = self.forest, self.cells
-        node_TN = leaf_TN >> forest.depth - np.array(self.levels)[:, None]
-        cell_CN, start = np.empty(values_NC.shape[::-1], np.int64), 0
+    def shares(self, state: RowState, shares_N: I64) -> F64:
+        """Compute a site's shares of people, in the layout of the other fields."""
+        nodes = state.advance(self.forest, self.levels)[1]
+        return self._add_up(state.bins, nodes, [shares_N.astype(np.float64)])[0]
+
+    def _add_up(self, bins: BinnedColumns, nodes: Sequence[Nodes], weights: Sequence[F64 | None]) -> list[F64]:
+        """Return the sums of each weight, or for ``None`` the rows, in the layout of ``fields``.
+
+        Several trees share a pass over the rows: it fills a histogram for each combination of their nodes, whose
+        margins are the histograms of each tree. The weights are integers, which float64 adds exactly in any order.
+        """
+        rows_per_cell = len(nodes[0]) * len(self.edges) // self.cells
+        groups = _group_trees(self.levels, min(_MAX_JOINT_BITS, (rows_per_cell // 8).bit_length()))
+        shapes = [[1 << self.levels[tree] for tree in group] for group in groups]
+        stride = max(map(math.prod, shapes))
+        joint_nodes = [
+            np.ravel_multi_index([nodes[tree] for tree in group], shape)
+            for group, shape in zip(groups, shapes, strict=True)
+        ]
+        joint_GSKJ = np.empty((len(groups), len(weights), self.cells, stride))
+        index_N, start = np.empty(len(nodes[0]), np.int64), 0
         for column, edges in enumerate(self.edges):
-            cell_CN[column] = start + np.searchsorted(edges, values_NC[:, column])  # NaN sorts last
-            start += len(edges) + 1
+            cell_N, width = bins.cells(column, edges, stride=stride), len(edges) + 1
+            for joint_N, joint_SKJ in zip(joint_nodes, joint_GSKJ, strict=True):
+                np.add(cell_N, joint_N, out=index_N)
+                for weight_N, joint_KJ in zip(weights, joint_SKJ, strict=True):
+                    joint_KJ[start : start + width] = np.bincount(index_N, weight_N, width * stride).reshape(width, -1)
+            start += width
 
-        parts: dict[str, list[npt.NDArray[Any]]] = {name: [] for name in (*weights, "counts")}
-
-        def add(index_CN: I64, selected: I64 | slice, length: int) -> None:
-            # The integers are below 2**53, so that float64 adds them exactly.
-            for name, sums in parts.items():
-                weights_CN = np.tile(weights[name][selected], len(index_CN)) if name in weights else None
-                sums.append(np.bincount(index_CN.ravel(), weights_CN, length))
-
-        for node_N, is_open_M in zip(node_TN, self.is_open, strict=True):
-            selected = np.flatnonzero(is_open_M[node_N])
-            index_CN = cell_CN.take(selected, axis=1)
-            index_CN += (np.cumsum(is_open_M) - 1)[node_N[selected]] * cells
-            add(index_CN, selected, int(is_open_M.sum()) * cells)
-        add(node_TN[:1], slice(None), self.is_open.shape[1])
-        return {name: np.concatenate(sums) for name, sums in parts.items()}
+        margins = {}
+        for group, shape, joint_SKJ in zip(groups, shapes, joint_GSKJ, strict=True):
+            by_tree = joint_SKJ[..., : math.prod(shape)].reshape(len(weights), self.cells, *shape)
+            for axis, tree in enumerate(group, 2):
+                margins[tree] = np.einsum(by_tree, range(by_tree.ndim), [0, axis, 1])
+        parts = []
+        for tree, is_open_M in enumerate(self.is_open):
+            sums_SMK = np.zeros((len(weights), len(is_open_M), self.cells))
+            sums_SMK[:, : 1 << self.levels[tree]] = margins[tree]
+            parts.append(sums_SMK[:, is_open_M].reshape(len(weights), -1))
+        totals_SM = np.zeros((len(weights), self.is_open.shape[1]))
+        totals_SM[:, : 1 << self.levels[0]] = margins[0][..., : len(self.edges[0]) + 1].sum(axis=2)
+        return list(np.concatenate([*parts, totals_SM], axis=1))
 
     def read(self, total: Total) -> tuple[I64, I64, float]:
         """Return the histograms ``(S, open nodes, K)``, the oldest tree's totals ``(S, M)`` and the summed loss."""
@@ -151,6 +173,20 @@ def sum_fields(cells: int, rows: int, *, is_binary: bool) -> dict[str, Field]:
     if is_binary:
         fields["hessians"] = Integers(cells, bits + FRACTION_BITS - 2)
     return fields | {"counts": Integers(cells, bits), "loss": Integers(1, 50)}
+
+
+def _group_trees(levels: Sequence[int], max_bits: int) -> list[list[int]]:
+    """Divide the trees into few groups whose levels add up to at most ``max_bits``, or to the deepest level."""
+    max_bits = max(max_bits, *levels)
+    groups: list[list[int]] = []
+    for tree in sorted(range(len(levels)), key=lambda tree: -levels[tree]):
+        for group in groups:
+            if sum(levels[member] for member in group) + levels[tree] <= max_bits:
+                group.append(tree)
+                break
+        else:
+            groups.append([tree])
+    return groups
 
 
 def _log_loss(margin_N: F64, target_N: F64) -> tuple[F64, Mapping[str, F64]]:

@@ -21,6 +21,7 @@ from fl.analyses.estimates import Estimates
 from fl.analyses.gbdt import binning, histograms
 from fl.analyses.gbdt.boosting import Booster
 from fl.analyses.gbdt.histograms import MAX_ROWS, HistogramRequest
+from fl.analyses.gbdt.row_state import RowState
 from fl.analyses.gbdt.trees import MAX_DEPTH, NO_SPLIT, Bools, Forest, invalid_tensor, read_float64, read_integers
 from fl.analyses.query import MAX_LENGTH, PREFIX
 from fl.analyses.rows import Rows, TableSource
@@ -131,7 +132,7 @@ class BoostedTrees(Analysis):
         if step.name == FINE:
             grids = zip(self._numeric(), self._grids(step), strict=True)
             return {"counts": np.concatenate([binning.count_fine(rows[name], grid_G) for name, grid_G in grids])}
-        return self._request(step).answer(rows.matrix(self.columns), rows[self.target], is_binary=bool(self.classes))
+        return self._request(step).answer(self._state(rows), rows[self.target], is_binary=bool(self.classes))
 
     def _event_column(self) -> str | None:
         return self.target if self.classes else None
@@ -146,13 +147,14 @@ class BoostedTrees(Analysis):
         return Integers(sum(map(len, self._grids(step))), 50) if step.name == FINE else None
 
     def _shares(self, step: Step, rows: Rows) -> npt.ArrayLike:
-        shares_N = people_counts.shares(rows._person_keys())
+        shares_N = rows._memoise("shares", lambda: rows._person_shares(np.ones(len(rows), np.bool_)))
         if step.name == FINE:
             grids = zip(self._numeric(), self._grids(step), strict=True)
             return np.concatenate([binning.count_fine(rows[name], grid, weights_N=shares_N) for name, grid in grids])
-        request, values_NC = self._request(step), rows.matrix(self.columns)
-        leaf_TN = request.forest.apply(values_NC, last=len(request.levels))[1]
-        return request.histograms(values_NC, leaf_TN, {SHARES: shares_N})[SHARES]
+        return self._request(step).shares(self._state(rows), shares_N)
+
+    def _state(self, rows: Rows) -> RowState:
+        return rows._memoise(f"trees on {self.columns}", lambda: RowState([rows[name] for name in self.columns]))
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         min_leaf = max(self.min_leaf, options.min_cell)

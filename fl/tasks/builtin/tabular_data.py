@@ -27,6 +27,7 @@ from fl.predict.manifest import Input
 from fl.tasks import shards
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin import row_filter
+from fl.tasks.data import repeated_reads
 
 MAX_SCALED_TARGET = 20
 """Targets larger than this, in units of ``target_std``, make a network diverge at usual learning rates."""
@@ -184,6 +185,9 @@ class TabularData(TableOptions):
 
     def read_table(self, site: Site) -> tuple[tables.Table, I64]:
         """Return the site's table, and the indices of the rows that belong to the site."""
+        return repeated_reads.read_once("table", self, site, lambda: self._open_table(site))
+
+    def _open_table(self, site: Site) -> tuple[tables.Table, I64]:
         site.check_source()
         holdout = holdout_of(site.split)
         if site.data_dir is not None:

@@ -1,0 +1,123 @@
+"""Keeps the rows of the latest fit in memory, because reading a table takes longer than most sums.
+
+The rows are read again if the fit, the task, the owner's settings or a file of the site's data differs. A change that
+the file system does not show leaves the fit valid, because all of its sums then still cover the same rows.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import hashlib
+import itertools
+import logging
+from pathlib import Path
+
+from fl.analyses.base import Analysis
+from fl.analyses.rows import Rows
+from fl.config import to_dict
+from fl.system.confinement.quotas import physical_memory_bytes
+from fl.system.current_task import task_process
+from fl.system.machine import cgroup
+from fl.tasks.base import Site
+
+log = logging.getLogger(__name__)
+
+MEMORY_FRACTION = 0.25
+MIN_BOUND_BYTES = 256 * cgroup.MIB
+
+_MAX_CHECKED_FILES = 1000
+"""A directory with more entries is not checked for changes, so its table is read for each sum."""
+
+
+def bound_bytes() -> int:
+    """Return the cache's limit for all sites together, of which a simulation has many in one process."""
+    sizes_bytes = [physical_memory_bytes()]
+    if container := cgroup.memory_limit():
+        sizes_bytes.append(container.max_bytes)
+    if memory_mib := task_process.current().memory_mib:
+        sizes_bytes.append(memory_mib * cgroup.MIB)
+    return max(MIN_BOUND_BYTES, int(MEMORY_FRACTION * min(sizes_bytes)))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Entry:
+    version: str
+    rows: Rows
+
+
+class RowCache:
+    """The rows of one fit, by site and analysis."""
+
+    def __init__(self) -> None:
+        self._start("")
+
+    def _start(self, fit: str) -> None:
+        self._fit = fit
+        self._entries: dict[tuple[str, str], _Entry] = {}
+        self._size_bytes = 0
+        self._has_warned = False
+
+    def read(self, fit: str, analysis: Analysis, site: Site) -> Rows:
+        """Return ``analysis.read(site)``, or its earlier result.
+
+        A built-in analysis gets the same read-only rows for each sum, and with them the results of ``Rows._memoise``.
+        Any other analysis gets a copy, which it may modify.
+        """
+        if fit != self._fit:
+            self._start(fit)
+        key = site.id, repr(to_dict(analysis))
+        version = _rows_version(analysis, site)
+        if key in self._entries and self._entries[key].version != version:
+            self._size_bytes -= _size_bytes(self._entries.pop(key).rows)
+        is_built_in = type(analysis).__module__.startswith("fl.analyses.")
+        if key not in self._entries:
+            rows = analysis.read(site)
+            if not (version and self._reserve(_size_bytes(rows))):
+                return rows
+            self._entries[key] = _Entry(version, rows if is_built_in else copy.deepcopy(rows))
+            for values_N in self._entries[key].rows.values.values():
+                values_N.flags.writeable = False
+        rows = self._entries[key].rows
+        return rows if is_built_in else copy.deepcopy(rows)
+
+    def _reserve(self, size_bytes: int) -> bool:
+        """Count rows towards the bound if they fit, or else warn once in a fit."""
+        total_bytes = self._size_bytes + size_bytes
+        if total_bytes <= MIN_BOUND_BYTES or total_bytes <= bound_bytes():
+            self._size_bytes = total_bytes
+            return True
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the rows of the analysis exceed the %d MiB that may stay in memory, so a table is read again for each "
+                "sum; use fewer columns, or provide more memory",
+                bound_bytes() // cgroup.MIB,
+            )
+        return False
+
+
+ROWS = RowCache()
+
+
+def _size_bytes(rows: Rows) -> int:
+    """Estimate the memory of rows, with room for the bins, scores and nodes that boosted trees memoise."""
+    return len(rows) * (10 * len(rows.values) + 64) + 1024
+
+
+def _rows_version(analysis: Analysis, site: Site) -> str:
+    """Return a digest of everything that selects a site's rows; empty if its files cannot be checked."""
+    source = site.data_dir or analysis.path
+    if source is None:
+        return ""
+    try:
+        paths = [Path(source), *itertools.islice(Path(source).rglob("*"), _MAX_CHECKED_FILES)]
+        files = sorted((str(path), (it := path.stat()).st_ino, it.st_size, it.st_ctime_ns) for path in paths)
+    except OSError:
+        return ""
+    if len(files) > _MAX_CHECKED_FILES:
+        return ""
+    task = type(analysis).__qualname__, to_dict(analysis)
+    settings = task, site.partition_id, site.num_partitions, site.split, site.task, site.access, site.secret
+    examples = b"" if site.examples is None else site.examples.tobytes()
+    return hashlib.sha256(repr((settings, files)).encode() + examples).hexdigest()
