@@ -64,7 +64,7 @@ def _partial_sums(values_N: F64) -> list[float]:
         leading_N -= power
         terms.append(float(leading_N.sum()))
         values_N = np.subtract(values_N, leading_N, out=leading_N)
-    return terms + values_N[is_left_N].tolist()
+    return [*terms, *values_N[is_left_N].tolist()]
 
 
 def _shifted(value: int, bits: int) -> int:
