@@ -1,9 +1,10 @@
 """Regression, survival analysis and boosted trees on public data: agreement with pooled fits, and deployed time.
 
-python -m benchmarks.analyses DIR [--quick] [--json] [agreement | deployed]
+python -m benchmarks.analyses [DIR] [--quick] [--json] [agreement | deployed | table_one | glm]
 
 DIR has ``heart/heart.csv`` and ``brca/`` as FLamby prepares them, and ``tables/adult-train.csv``; see
 docs/reference/performance.md. ``benchmarks.boosted_trees`` measures the accuracy of the trees.
+``table_one`` and ``glm`` time whole commands on generated files, and need no DIR.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from lifelines import KaplanMeierFitter
 
 import fl
 from benchmarks.support.report import Row, main
+from benchmarks.support.table_runs import compare_command
 from fl.journal import events
 from fl.system.processes.supervision import program
 from server.local import FederationConfig, LocalFederation
@@ -40,6 +42,14 @@ HEART = {
 }
 BRCA_COLUMNS = ["age_at_index", "race_white", "prior_malignancy_yes", "treatment_or_therapy_yes"]
 BRCA_COLUMNS += ["ajcc_pathologic_t_T3"]
+PANDAS_TABLE_ONE = """
+print(table.describe(), table.groupby("y").describe(), table.isna().groupby(table["y"]).sum())
+"""
+STATSMODELS_GLM = """
+import statsmodels.api as sm
+target = table.pop("y")
+print(sm.GLM(target, sm.add_constant(table), sm.families.Binomial()).fit().summary())
+"""
 
 
 def agreement(quick: bool) -> Iterator[Row]:
@@ -48,14 +58,14 @@ def agreement(quick: bool) -> Iterator[Row]:
     inputs = pd.get_dummies(heart[HEART["columns"]], columns=["cp", "restecg"], drop_first=True, dtype=float)
     inputs = inputs.rename(columns=lambda name: "{}[{}]".format(*name.split("_")) if "_" in name else name)
     pooled = sm.GLM(heart["num"], inputs.assign(**{"(Intercept)": 1.0}), sm.families.Binomial()).fit(tol=1e-13)
-    glm, cox = [], []
+    logistic, cox = [], []
     for sites in (0, 3) if quick else (0, 3, 7, 20):
-        glm.append(_errors(_simulate(HEART, _divided(heart, sites, generator)), pooled.params, pooled.bse))
+        logistic.append(_errors(_simulate(HEART, _divided(heart, sites, generator)), pooled.params, pooled.bse))
         table = _divided(brca, sites, generator)
         stratified = sm.PHReg(table["T"], table[BRCA_COLUMNS], table["E"], strata=table["site"], ties="efron").fit()
         result = _simulate({"name": "cox", "time": "T", "event": "E", "columns": BRCA_COLUMNS}, table)
         cox.append(_errors(result, *(pd.Series(it, BRCA_COLUMNS) for it in (stratified.params, stratified.bse))))
-    for name, errors in (("heart, glm", glm), ("brca, cox", cox)):
+    for name, errors in (("heart, glm", logistic), ("brca, cox", cox)):
         coefficients, standard_errors, sums = np.max(errors, axis=0).tolist()
         yield Row(f"{name}: coefficients", coefficients, "SE", "statsmodels", "", "at most 1e-6", coefficients <= 1e-6)
         is_met = standard_errors <= 1e-6
@@ -92,6 +102,20 @@ def deployed(quick: bool) -> Iterator[Row]:
     for row, seconds, count, target_s in (("heart, glm", heart_s, sums, 20), ("adult, gbdt", adult_s, adult_sums, 240)):
         baseline, limit = f"{seconds / one_sum_s:.1f} runs of one sum", f"{seconds / sum_s:.1f} masked sums for {count}"
         yield Row(row, seconds, "s", baseline, limit, f"at most {target_s} s", seconds <= target_s)
+
+
+def table_one(quick: bool) -> Iterator[Row]:
+    """Time a table by a yes/no column. The rows of the second input need more than the row cache's smallest bound."""
+    task = {"name": "table_one", "by": "y", "yes_no": ["y"]}
+    for shape in [(10_000, 20)] if quick else [(1_000_000, 20), (1_000_000, 48)]:
+        yield compare_command(task, shape, baseline="pandas", script=PANDAS_TABLE_ONE, max_ratio=3)
+
+
+def glm(quick: bool) -> Iterator[Row]:
+    """Time a logistic regression of a long table and of a wide one."""
+    task = {"name": "glm", "target": "y"}
+    for shape in [(10_000, 20)] if quick else [(1_000_000, 20), (10_000, 480)]:
+        yield compare_command(task, shape, baseline="statsmodels", script=STATSMODELS_GLM, max_ratio=None)
 
 
 def _run(folder: Path, task: Mapping[str, Any]) -> tuple[float, int, float]:
@@ -156,7 +180,7 @@ def _adult() -> tuple[pd.DataFrame, dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or not Path(sys.argv[1], "heart/heart.csv").is_file():
-        sys.exit(__doc__)
-    DATA = Path(sys.argv.pop(1)).resolve()
-    main("Analyses on public data.", [agreement, deployed])
+    has_data = len(sys.argv) > 1 and Path(sys.argv[1], "heart/heart.csv").is_file()
+    if has_data:
+        DATA = Path(sys.argv.pop(1)).resolve()
+    main(__doc__, [*([agreement, deployed] if has_data else []), table_one, glm])
