@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import string
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -145,8 +146,9 @@ class HistogramRequest:
         margins = {}
         for group, shape, joint_SKJ in zip(groups, shapes, joint_GSKJ, strict=True):
             by_tree = joint_SKJ[..., : math.prod(shape)].reshape(len(weights), self.cells, *shape)
-            for axis, tree in enumerate(group, 2):
-                margins[tree] = np.einsum(by_tree, range(by_tree.ndim), [0, axis, 1])
+            axes = string.ascii_lowercase[: len(group)]
+            for axis, tree in zip(axes, group, strict=True):
+                margins[tree] = np.einsum(f"SK{axes}->S{axis}K", by_tree)
         parts = []
         for tree, is_open_M in enumerate(self.is_open):
             sums_SMK = np.zeros((len(weights), len(is_open_M), self.cells))

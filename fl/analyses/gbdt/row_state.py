@@ -40,7 +40,8 @@ class BinnedColumns:
     def cells(self, column: int, edges_E: F64, *, stride: int) -> I64:
         """Return ``stride * np.searchsorted(edges_E, values)``, in which a missing value sorts last."""
         cell_B = stride * np.searchsorted(edges_E, self._upper_edges(column, edges_E))
-        return cell_B.take(self._bin_CN[column], mode="clip")
+        cell_N: I64 = cell_B.take(self._bin_CN[column], mode="clip")
+        return cell_N
 
     def descend(self, forest: Forest, tree: int, level: int, node_N: Nodes) -> Nodes:
         """Move the rows from a level of a tree to the next one, by the rules of ``Forest``."""
