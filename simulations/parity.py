@@ -31,6 +31,7 @@ from fl.tasks.weights.sent_base.local import with_local_base
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations.engine import isolation
+from simulations.engine.loaded_sites import LoadedSites
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
@@ -180,7 +181,7 @@ def prove(
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)
         credentials, secure_sites = create_keys(config, names, stack)
-        sequential = Sequential(worker_of)
+        sequential = Sequential(worker_of, LoadedSites.of(config))
         world = Replay(
             deployed,
             names,

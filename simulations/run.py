@@ -43,6 +43,7 @@ from simulations.engine.choose import choose, recorded, write
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import WRITERS
 from simulations.engine.executors import ExecutorFactory
+from simulations.engine.loaded_sites import LoadedSites
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.ray.connection import RayOptions
 from simulations.engine.sequential import Sequential
@@ -387,10 +388,10 @@ def _sequential_executor(
         return worker_type(site_task.task, config.training, site, secure, home=home, policy=OPEN)
 
     if not config.secagg:
-        return Sequential(worker_of)
+        return Sequential(worker_of, LoadedSites.of(config))
     from simulations.engine.secure import ParallelStages
 
-    return ParallelStages(worker_of)
+    return ParallelStages(worker_of, LoadedSites.of(config))
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)

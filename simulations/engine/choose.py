@@ -145,7 +145,7 @@ def as_plain_training(job: SimulatedJob) -> SimulatedJob:
     """Return the job that the trial times: unmasked training, which needs no session and can be repeated."""
     cohort = job.request.cohort or 1  # a masked request has none, and a site with keys requires one
     request = dataclasses.replace(job.request, phase="train", stage="", cohort=cohort)
-    return dataclasses.replace(job, request=request, payload=b"")
+    return dataclasses.replace(job, request=request, payload=b"", is_trial=True)
 
 
 def write(directory: Path, choice: Choice) -> None:

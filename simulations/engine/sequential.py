@@ -14,6 +14,7 @@ from fl.tasks.base import Site
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.worker import Worker
 from simulations.engine import isolation
+from simulations.engine.loaded_sites import LoadedSites
 from simulations.engine.memory import HeapTrimmer
 from simulations.engine.task_errors import COUNTS_AS_ZERO, unredacted
 from simulations.engine.work import Model, ReplyWithState, SimulatedJob
@@ -24,12 +25,14 @@ class Sequential:
 
     Args:
         worker_of: Returns the request pipeline (``Worker``) for a site.
+        loaded: Keeps the sites' data between requests. Without it, each request reads the data again.
     """
 
     name = "sequential"
     chunk = 1
 
-    def __init__(self, worker_of: Callable[[Site], Worker]) -> None:
+    def __init__(self, worker_of: Callable[[Site], Worker], loaded: LoadedSites | None = None) -> None:
+        self._loaded = loaded
         self._worker_of = worker_of
         self._gaps = HeapTrimmer()
 
@@ -40,18 +43,29 @@ class Sequential:
             self._gaps.record_freed(model.layout.size_bytes if model else 0)
             worker = self._worker_of(job.site)
             if job.secure is None:
-                yield _answer(worker, job, arrays)
+                yield self._answer_with_data(worker, job, arrays)
                 continue
             with job.secure.open() as secure:
-                reply = _answer(dataclasses.replace(worker, secure=secure), job, arrays)
+                reply = self._answer_with_data(dataclasses.replace(worker, secure=secure), job, arrays)
                 vector = reply.vector
                 if vector is not None and not isinstance(vector, np.ndarray):
                     vector = [bytes(piece) for piece in vector]  # so that it can be pickled
                 reply = ReplyWithState.of(reply, vector=vector, secure=job.secure.of(secure))
             yield reply
 
+    def _answer_with_data(self, worker: Worker, job: SimulatedJob, arrays: Arrays | None) -> Reply:
+        if self._loaded is None:
+            return _answer(worker, job, arrays)
+        with self._loaded.serving(worker.task, job):
+            reply = _answer(worker, job, arrays)
+        if reply.failure:  # a deployed site's process would end
+            self._loaded.forget(job.site.id)
+        return reply
+
     def close(self) -> None:
-        """Do nothing; this executor holds no resources."""
+        """Free the sites' data."""
+        if self._loaded:
+            self._loaded.clear()
 
 
 def _answer(worker: Worker, job: SimulatedJob, arrays: Arrays | None) -> Reply:

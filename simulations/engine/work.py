@@ -59,6 +59,7 @@ class SimulatedJob:
         rounding: How to round the update, if the run sends 16 bits per parameter.
         store: The site's files, if ``state`` or ``rounding`` is set. Executors never write to it.
         secure: A copy of the site's keys, ledger and session, for a masked update that another process computes.
+        is_trial: Whether the job only times or checks an engine, so that its reply is discarded.
     """
 
     site: Site
@@ -68,6 +69,7 @@ class SimulatedJob:
     rounding: Rounding | None = None
     store: StateStore | None = None
     secure: SecureSnapshot | None = None
+    is_trial: bool = False
 
     @property
     def needs_worker(self) -> str | None:

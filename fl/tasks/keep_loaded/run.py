@@ -23,6 +23,7 @@ from fl.tasks.base import Site, Task, has_fit
 from fl.tasks.interface import loaded_parts, opt_in
 from fl.tasks.interface.site import current_site
 from fl.tasks.keep_loaded import effects
+from fl.tasks.keep_loaded.shared_task import SharedTask
 from fl.tasks.runtime import scratch
 from fl.tasks.runtime.file_changes import WatchedFiles
 from fl.tasks.user_code import code, seeds
@@ -95,14 +96,19 @@ def for_request(key: object, create: Callable[[], Task]) -> LoadedRun:
 
 
 class LoadedRun:
-    """A task with its data and its model. The task object stays too, because a reader may have set its attributes."""
+    """A task with its data and its model. The task object stays too, because a reader may have set its attributes.
 
-    def __init__(self, key: object, task: Task, *, may_stay: bool) -> None:
+    A simulated site passes ``shared``. Its run keeps no model, never changes the task's variables, reports nothing to
+    the centre, and leaves it to the caller to watch the files.
+    """
+
+    def __init__(self, key: object, task: Task, *, may_stay: bool, shared: SharedTask | None = None) -> None:
         self.key = key
         self.task = task
         self.may_stay = may_stay
         self.pid = os.getpid()
-        self._is_custom = not code.is_built_in(type(task))
+        self._shared = shared
+        self._is_custom = shared.is_custom if shared else not code.is_built_in(type(task))
         self._data: dict[Hashable, _Data] = {}
         self._used: set[Hashable] = set()
         self._per_request: set[Hashable] = set()
@@ -151,7 +157,7 @@ class LoadedRun:
 
     def note_resampling(self, libraries: set[str]) -> None:
         """Free the training set of the stable seed, because each round reads its own."""
-        _explain("train_data draws random numbers that evaluation_data does not", self.may_stay)
+        self._explain("train_data draws random numbers that evaluation_data does not")
         if self._data.pop(("training", False), None):
             self.resampling = libraries
 
@@ -162,7 +168,11 @@ class LoadedRun:
         self._counts[kind] += 1
         try:
             with scratch.request(task_process.current().working_copy), self._intercepting_readers():
-                yield
+                try:
+                    yield
+                finally:
+                    if self._shared and not self._shared.has_same_variables():  # a reset could undo such a change
+                        self.forget_data()
         finally:
             self._has_answered = True
             while self._used:
@@ -185,6 +195,9 @@ class LoadedRun:
             return self._call(reader)[0]
         slot = name, bool(site.secret)
         settings = _settings(site)
+        if self._shared and not self._shared.is_unchanged():
+            self.forget_data()
+            self._shared.remember()
         self._reset(slot)
         self._used.add(slot)
         if slot in self._data and self._data[slot].settings == settings:
@@ -199,19 +212,20 @@ class LoadedRun:
             del value
             self.forget()
             return self.read(site, name, reader)
-        if recorded.uses_request and self._is_custom:
+        if self._shared and not self._shared.has_same_variables():
+            self.forget_data()
+            self._explain("a reader changes a variable of the task")
+        elif recorded.uses_request and self._is_custom:
             self._per_request.add(slot)
-            _explain("a reader uses site.round or site.state, or copies the site", self.may_stay)
+            self._explain("a reader uses site.round or site.state, or copies the site")
         elif not states.items() <= seeds.global_states().items():
-            _explain("a reader that fit or evaluate calls draws random numbers", self.may_stay)
+            self._explain("a reader that fit or evaluate calls draws random numbers")
         else:
             if slot in self._per_request:
                 self._report(OWN_STATE, "cached data that depends on site.round or site.state")
             snapshot = None
             if self._is_custom:
-                snapshot = _attempt(
-                    lambda: _snapshots().DataSnapshot(value, self.task, is_evaluated=name == "evaluation")
-                )
+                snapshot = _attempt(lambda: self._data_snapshot(value, is_evaluated=name == "evaluation"))
             stored = {key: new for key, new in vars(self.task).items() if attributes.get(key) is not new}
             self._data[slot] = _Data(
                 value=value,
@@ -221,7 +235,16 @@ class LoadedRun:
                 effects=recorded,
                 snapshot=snapshot,
             )
+            if self._shared and not self._shared.is_unchanged():  # to watch the new values in caches too
+                self._shared.remember()
         return value
+
+    def _data_snapshot(self, value: object, *, is_evaluated: bool) -> DataSnapshot:
+        from fl.tasks.user_code.snapshots.first_state import DataSnapshot  # imports torch
+
+        # A cache of augmented examples would make a simulation depend on which process has trained the site before.
+        task = self._shared.task if self._shared else self.task
+        return DataSnapshot(value, task, is_evaluated=is_evaluated, keeps_caches=not self._shared)
 
     def _reuse(self, data: _Data, site: Site) -> Any:
         for held_site in data.sites:
@@ -287,8 +310,7 @@ class LoadedRun:
             self._report(OWN_STATE, "values in its dataset")
 
     def _watch_files(self, site: Site) -> None:
-        root = site.data_dir or (None if site.access.is_confined else getattr(self.task, "path", None))
-        if self.may_stay and self._files is None and isinstance(root, Path):
+        if self.may_stay and not self._shared and self._files is None and (root := data_root(self.task, site)):
             self._files = WatchedFiles(root)
 
     @contextlib.contextmanager
@@ -306,7 +328,7 @@ class LoadedRun:
     @contextlib.contextmanager
     def lending_model(self) -> Iterator[None]:
         """Let the first call of ``model`` in the block have the loaded model."""
-        if self._is_lending or not self.may_stay:
+        if self._is_lending or self._shared or not self.may_stay:
             yield
             return
         self._is_lending = True
@@ -356,18 +378,37 @@ class LoadedRun:
         return model
 
     def _task_snapshot(self) -> TaskSnapshot | None:
-        if not (self.may_stay and self._is_custom and "torch" in sys.modules):
+        if self._shared or not (self.may_stay and self._is_custom and "torch" in sys.modules):
             return None
         return _attempt(lambda: _snapshots().TaskSnapshot(self.task))
 
     def _report(self, template: str, subject: str = "", *, after: int = 1, detail: str = "") -> None:
         """Warn once, at the end of the request. ``detail`` stays at the site."""
         self._counts[template] += 1
-        if self._counts[template] == after and self.may_stay and self._is_custom:
+        if self._counts[template] == after and self.may_stay and self._is_custom and not self._shared:
             public = template.format(subject)
             self._findings[template] = data_warnings.DataWarning(f"{public} ({detail})" if detail else public, public)
 
+    def _explain(self, reason: str) -> None:
+        message = f"the data is read again for each request, because {reason}"
+        if self._shared:  # whose log is the user's terminal
+            _note_once(message)
+        elif self.may_stay:
+            data_warnings.log_once(message)
 
+
+@functools.cache
+def _note_once(message: str) -> None:
+    log.info("%s", message)
+
+
+def data_root(task: Task, site: Site) -> Path | None:
+    """Return the file or directory whose changes make a site read its data again."""
+    root = site.data_dir or (None if site.access.is_confined else getattr(task, "path", None))
+    return root if isinstance(root, Path) else None
+
+
+@functools.lru_cache(maxsize=2)  # a new function in the task's class would count as a changed variable
 def _intercepted(reader: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(reader)
     def read(task: Task, *arguments: Any, **keywords: Any) -> Any:
@@ -391,11 +432,6 @@ def _advance(held: Site, current: Site) -> None:
     """Update a site that a dataset or a model may hold, and may ask for the round."""
     for name in effects.PER_REQUEST:
         object.__setattr__(held, name, getattr(current, name))
-
-
-def _explain(reason: str, may_stay: bool) -> None:
-    if may_stay:
-        data_warnings.log_once(f"the data is read again for each request, because {reason}")
 
 
 def _attempt(action: Callable[[], T]) -> T | None:

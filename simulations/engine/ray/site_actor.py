@@ -23,6 +23,7 @@ from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import StateCheck, StatefulError
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.guard import Watched
+from simulations.engine.loaded_sites import LoadedSites
 from simulations.engine.ray.actors import ActorBase
 from simulations.engine.sequential import Sequential
 from simulations.engine.work import Executor, Model, SimulatedJob
@@ -154,7 +155,7 @@ class SiteActor(ActorBase):
             search_path = self.search_path or spec.search_path
             self._isolation.enter_context(isolation.of_run(spec.config, search_path))  # for the actor's life
             task, training = dataclasses.replace(spec, search_path=search_path).create_task(), spec.config.training
-            sequential = Sequential(partial(Worker, task, training, policy=OPEN))
+            sequential = Sequential(partial(Worker, task, training, policy=OPEN), LoadedSites.of(spec.config))
             self._executors = _ActorExecutors(task, training, sequential, broadcast.model.layout)
         return self._executors
 

@@ -92,6 +92,7 @@ class TaskSnapshot(_Bounded):
         super().__init__(task, type(task).__name__)
         self._attributes = vars(task)
         self._hits = self._count_hits()
+        self._cache_fills = self._count_fills()
 
     def has_changed(self) -> bool:
         """Whether anything has changed, including a cache."""
@@ -172,10 +173,17 @@ class TaskSnapshot(_Bounded):
         """Whether a ``functools`` cache of the task has returned an earlier result."""
         return self._count_hits() > self._hits
 
+    def has_changed_cache(self) -> bool:
+        """Whether a ``functools`` cache of the task has been filled or emptied."""
+        return self._count_fills() != self._cache_fills
+
     def clear_caches(self) -> None:
         """Empty the task's ``functools`` caches."""
         for cache, _ in self._cache_sizes:
             cache.cache_clear()
+
+    def _count_fills(self) -> list[tuple[int, int]]:
+        return [(cache.cache_info().misses, cache.cache_info().currsize) for cache, _ in self._cache_sizes]
 
     def _count_hits(self) -> int:
         return sum(cache.cache_info().hits for cache, size in self._cache_sizes if size)
@@ -216,8 +224,9 @@ class DataSnapshot(_Owned):
         has_carried_state: Whether something that looked like a cache has turned out to change.
     """
 
-    def __init__(self, data: object, task: Task, *, is_evaluated: bool) -> None:
+    def __init__(self, data: object, task: Task, *, is_evaluated: bool, keeps_caches: bool = True) -> None:
         super().__init__(data, "data", task)
+        self._keeps_caches = keeps_caches
         self.has_carried_state = False
         self._take_again = functools.partial(_Owned, data, "data", task)
         self._filled: _Owned | None = None
@@ -237,7 +246,7 @@ class DataSnapshot(_Owned):
             return False
         filled = self._filled
         self._filled = None
-        if changed and all(map(_is_cache, changed)) and not self.has_carried_state:
+        if changed and self._keeps_caches and all(map(_is_cache, changed)) and not self.has_carried_state:
             newly_changed = filled._changed_parts() if filled else changed
             if all(map(_is_cache, newly_changed)):
                 self._filled = self._take_again() if newly_changed else filled
