@@ -255,3 +255,44 @@ def test_a_table_with_pooled_scaling_is_not_read_in_later_rounds(tmp_path, monke
     afresh, afresh_reads = simulate(4, AFRESH)
     assert kept == afresh
     assert short_reads == long_reads < afresh_reads
+
+
+CHANGING = """
+from PIL import Image
+
+class Changing(Dataset):
+    def __init__(self, data):
+        self.x, self.y = (tensor.repeat(50, 1) for tensor in data.tensors)
+        self.x = self.x.repeat(1, 2)[:, :3].contiguous()
+        self.items = [(x.clone(), x.numpy().copy(), Image.new("F", (2, 1), float(x[0]))) for x in self.x]
+        self.cached = functools.cache(self.augmented)
+    def augmented(self, index):
+        return self.x[index] + torch.rand(3)
+    def __len__(self):
+        return len(self.y)
+    def __getitem__(self, index):
+        tensor, array, image = self.items[index]
+        if index >= 1190:
+            CHANGE
+        pixel = image.getpixel((0, 0))
+        return (self.x[index] + tensor + torch.tensor(array) + pixel)[1:] / 4, self.y[index]
+
+def prepare(data, site):
+    return Changing(data)
+"""
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "tensor += 1",
+        "array += 1",
+        "self.x[index].numpy()[1] += 1",
+        "image.putpixel((0, 0), image.getpixel((0, 0)) + 1)",
+        "tensor = self.cached(index)",
+    ],
+)
+def test_a_change_of_a_few_last_examples_does_not_reach_the_next_round(notebook, change):
+    notebook.run_cell(CHANGING.replace("CHANGE", change))
+    settings = {"training.batch_size": 600}
+    assert notebook.simulate(settings, rounds=2) == notebook.simulate(settings | AFRESH, rounds=2)

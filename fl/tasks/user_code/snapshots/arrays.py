@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import itertools
+import math
 import zlib
 from typing import Any
 
@@ -16,13 +18,18 @@ MAX_COPY_BYTES = 16 << 20
 """A larger unsent tensor is not copied, so a model whose training changes it is built again."""
 
 
-def _sampled_bytes(array: np.ndarray[Any, Any], size: int) -> bytes:
+def _stride(num_items: int, size: int) -> int:
+    """Return a step that gives about ``size`` items, and reaches every column of any shape."""
+    return next(step for step in itertools.count(num_items // size | 1) if step == 1 or math.gcd(step, num_items) == 1)
+
+
+def sampled_bytes(array: np.ndarray[Any, Any], size: int) -> bytes:
     """Return about ``size`` evenly spaced items, without copying the others."""
     flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
-    return flat[:: array.size // size | 1].tobytes()
+    return flat[:: _stride(array.size, size)].tobytes()
 
 
-def _version(tensor: torch.Tensor) -> int:
+def version_of(tensor: torch.Tensor) -> int:
     """Return the number of changes in place that torch has counted."""
     return 0 if tensor.is_inference() else tensor._version
 
@@ -30,10 +37,10 @@ def _version(tensor: torch.Tensor) -> int:
 def fingerprint(array: Any, size: int = parts.QUICK_ITEMS, *, with_version: bool = True) -> object:
     """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
     if isinstance(array, np.ndarray):
-        return array.shape, hash(_sampled_bytes(array, size))
+        return array.shape, hash(sampled_bytes(array, size))
     if not isinstance(array, torch.Tensor):
         return array.shape, hash(array.iloc[:: array.size // size | 1].to_csv())
-    version = _version(array) if with_version else 0
+    version = version_of(array) if with_version else 0
     try:
         values = array.detach()
         while not values.is_contiguous() and values.ndim > 1:  # flattening would copy it
@@ -64,7 +71,7 @@ class Array(parts.Part):
     def _token(self, thorough: bool) -> tuple[int, int]:
         array, version = self._array, 0
         if self._is_tensor:
-            version = _version(array)
+            version = version_of(array)
             try:
                 if self._view[1] is None or self._view[0] != array.data_ptr():  # converting takes longer than sampling
                     self._view = array.data_ptr(), array.detach().numpy()
@@ -72,7 +79,7 @@ class Array(parts.Part):
             except (TypeError, RuntimeError):  # on a GPU, sparse, or of a type that NumPy lacks
                 return version, 0
         size = parts.THOROUGH_ITEMS if thorough else parts.QUICK_ITEMS
-        return version, zlib.crc32(_sampled_bytes(array, size))
+        return version, zlib.crc32(sampled_bytes(array, size))
 
     def has_changed(self, thorough: bool) -> bool:
         return self._token(thorough) != self._tokens[thorough]
@@ -86,7 +93,7 @@ class Array(parts.Part):
         self._data[...] = self._copy
         if self._is_tensor:
             self._array.data = self._data
-            version = _version(self._array)  # which cannot be set back
+            version = version_of(self._array)  # which cannot be set back
             self._tokens = {thorough: (version, checksum) for thorough, (_, checksum) in self._tokens.items()}
 
     def current(self) -> parts.Part:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from fl.tasks.base import Site, Task
 from fl.tasks.user_code import generator_states, seeds
-from fl.tasks.user_code.snapshots import arrays, parts, walk
+from fl.tasks.user_code.snapshots import arrays, parts, stored_examples, walk
 
 Children = Iterable[tuple[str, object]]
 
@@ -225,7 +225,13 @@ class DataSnapshot(_Owned):
     """
 
     def __init__(self, data: object, task: Task, *, is_evaluated: bool, keeps_caches: bool = True) -> None:
+        self._stored: list[Any] = []
+        self._own_caches: list[Any] = []
         super().__init__(data, "data", task)
+        if any(stored_examples.is_image(value) and getattr(value, "tile", None) for value in self._stored):
+            self.iterator = "data"  # an image that is not decoded yet holds its open file
+        else:
+            self._parts.append(stored_examples.StoredExamples(self._stored))
         self._keeps_caches = keeps_caches
         self.has_carried_state = False
         self._take_again = functools.partial(_Owned, data, "data", task)
@@ -237,8 +243,19 @@ class DataSnapshot(_Owned):
             else:  # a new process may draw other numbers in each round
                 self._parts.append(parts.Watched("data", functools.partial(generator_states.comparable, generator)))
 
+    def _visit(self, name: str, value: Any) -> Children:
+        if stored_examples.is_stored(value):
+            self._stored.append(value)
+        elif isinstance(value, list | tuple | dict) and len(value) > MAX_ITEMS:
+            self._stored += stored_examples.inside(value)
+        elif isinstance(value, walk.CACHE) and _is_made_by_reader(value.__wrapped__):
+            self._own_caches.append(value)
+        return super()._visit(name, value)
+
     def reset(self) -> bool:
         """Undo all changes, unless only caches were filled. Return whether that was possible."""
+        for cache in () if self._keeps_caches else self._own_caches:
+            cache.cache_clear()
         for generator in self._generators:
             generator.restore()
         changed = self._changed_parts()
@@ -255,6 +272,13 @@ class DataSnapshot(_Owned):
         for part in changed:
             part.restore()
         return True
+
+
+def _is_made_by_reader(function: object) -> bool:
+    """Whether a cached function is a method of a dataset or a local one, so that each read has a new cache."""
+    if isinstance(function, types.MethodType):
+        return not isinstance(function.__self__, Task | type)
+    return "<locals>" in getattr(function, "__qualname__", "")
 
 
 def _is_cache(part: parts.Part) -> bool:
