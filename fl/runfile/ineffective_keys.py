@@ -335,8 +335,8 @@ ALWAYS = {
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
     "baseline": "rounds",
-    "evaluation": "centre_every directions split intervals",
-    "holdout": "fraction column values since file folder folds fold",
+    "evaluation": "centre_every directions split intervals final_test threshold_for external_sites group_name",
+    "holdout": "fraction column values since file folder validation folds fold",
     "secagg": "profile suite clip_grows only_listed l2_clip max_dropout_fraction",
     "privacy": "epsilon delta protects mode clip sets_may_overlap",
     "journal": "keep_updates keep_models",
@@ -344,7 +344,8 @@ ALWAYS = {
     "analysis": "min_cell quorum",
     "code": "files requirements work_directory network",
     "labels": "title analyses columns units levels terms",
-    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
+    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites "
+    "on",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
     "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted "
     "proximal_mu",

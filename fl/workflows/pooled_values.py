@@ -147,10 +147,10 @@ class _Attempt:
                 raise RunError(f'pooled("{name}") has no {value}, because {self._cause(name, value)}', hint=hint)
 
     def _cause(self, name: str, value: str) -> str:
-        min_people = self._estimators[name].min_people
-        cause = f"fewer than {min_people} people have a value"
+        people = counted(self._estimators[name].min_people, "person", "people")
+        cause = f"fewer than {people} have a value"
         if value in ("median", "quantiles"):
-            cause = f"fewer than {min_people} people are certain to lie beyond it"
+            cause = f"fewer than {people} are certain to lie beyond it"
         return f"{cause}, or fewer than three sites have any" if self._config.secagg else cause
 
     def warnings(self) -> Iterator[str]:

@@ -87,7 +87,7 @@ def test_fedprox_needs_a_fit_that_reads_its_term(file, capsys, term, status):
     assert ("fedprox, but" in capsys.readouterr().err) == bool(status)
 
 
-def test_a_scripts_run_states_only_what_it_read_and_refuses_an_export_and_statistics(file, capsys):
+def test_a_scripts_run_states_only_what_it_read_and_refuses_an_untrusted_export_and_statistics(file, capsys):
     path = file(TRAIN + "baseline = { learning_rate = 0.001, weight_decay = 0.25 }\npopulation = { sites = 2 }")
     assert cli.run(["sim", "run", str(path), "--out", "out"]) == 0
     out = path.parent / "out"
@@ -97,7 +97,7 @@ def test_a_scripts_run_states_only_what_it_read_and_refuses_an_export_and_statis
     capsys.readouterr()
     assert cli.run(["model", "export", str(out), "model.onnx"]) == 2
     error = capsys.readouterr().err
-    assert "training script" in error
-    assert "--code" not in error
+    assert "exporting it runs it on this computer" in error
+    assert "add --code DIR" in error
     assert cli.run(["data", "describe", str(path)]) == 2
     assert "tabular" in capsys.readouterr().err

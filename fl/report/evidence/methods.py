@@ -182,7 +182,8 @@ def _baseline(config: Mapping[str, Any], evidence: Evidence, unused: Collection[
         yield "These comparisons stayed at the sites."
         return
     yield (
-        f"Both {'chosen' if chosen else 'last-round'} models were compared within each site by paired differences, "
+        f"Both {'chosen models' if chosen else 'last-round models'} were compared within each site "
+        "by paired differences, "
         "which were averaged over the sites in proportion to their evaluation rows. These intervals cover the "
         f"sampling of {baseline.units.group}s or rows for "
         "these sites and models, and not the choice of sites or the randomness of training. P-values are two-sided "

@@ -28,7 +28,7 @@ from fl.predict import onnx_file
 from fl.predict.manifest import SCORE, Input, Manifest, Output
 from fl.predict.runtime import Session
 from fl.predict.schema import Schema
-from fl.system.text import one_line
+from fl.system.text import counted, one_line
 from fl.tasks.export import export_file
 from fl.tasks.export.export_file import Exported, GraphInputs
 
@@ -139,7 +139,8 @@ def references_of(interface: Interface, function: Function, pooled: Sequence[F64
 
 def _finite_rows(outputs: F64, rows: int) -> Any:
     if outputs.shape[:1] != (rows,):
-        problem = f"the function of the script's export returns the shape {list(outputs.shape)} for {rows} rows"
+        problem = f"the function of the script's export returns the shape {list(outputs.shape)}"
+        problem += f" for {counted(rows, 'row')}"
         raise TaskError(problem, hint="return one result for each row, on axis 0")
     return np.isfinite(outputs).reshape(rows, -1).all(axis=1)
 

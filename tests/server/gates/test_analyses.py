@@ -23,7 +23,9 @@ FEWER = {"columns": ["ward", "smoker", "admitted"], "group": "patient"}
 
 
 def planned(number, task, **tables):
-    row = SimpleNamespace(number=number, round=0, path="model.safetensors", app=None, erased=None, metrics={})
+    row = SimpleNamespace(
+        number=number, round=0, path="model.safetensors", app=None, erased=None, operating_point=None, metrics={}
+    )
     return queries.TrainedModel(row, RunConfig.from_dict({"task": task, **tables}).to_dict())
 
 

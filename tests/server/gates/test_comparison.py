@@ -41,7 +41,13 @@ PRIVATE = {"privacy": {"epsilon": 1.0, "mode": "local"}}
 
 def trained(number, task=None, path="model.safetensors", **tables):
     row = SimpleNamespace(
-        number=number, round=1, path=str(path), app=None, erased=None, metrics={"sites": {"loss": 1.0}}
+        number=number,
+        round=1,
+        path=str(path),
+        app=None,
+        erased=None,
+        operating_point=None,
+        metrics={"sites": {"loss": 1.0}},
     )
     return TrainedModel(row, RunConfig.from_dict({"task": TASK | (task or {}), **tables}).to_dict())
 
