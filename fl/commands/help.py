@@ -26,7 +26,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Organise runs": ("tag", "note", "retention", "delete"),
     },
     "model": {
-        "Manage the registry": ("list", "show", "promote", "rollback", "delete", "erase"),
+        "Manage the registry": ("list", "show", "register", "promote", "rollback", "delete", "erase"),
         "Evaluate at the sites": ("evaluate", "gate", "vote"),
         "Use a model": ("download", "export", "predict", "serve"),
         "Release to the sites": ("key", "release", "status", "continue", "withdraw"),

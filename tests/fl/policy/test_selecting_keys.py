@@ -11,11 +11,12 @@ from fl.tasks import registry
 
 pytestmark = pytest.mark.guarantee
 
-# These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects.
+# These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects,
+# and a final or external test reaches a site as such a holdout.
 NEUTRAL_TABLES = {
     "code": "files network requirements work_directory",
     "labels": "title analyses columns units levels terms",
-    "run": "name rounds seed initial_model send_frozen send_base dataset purpose site_state keep_loaded",
+    "run": "name rounds seed initial_model send_frozen send_base dataset purpose site_state keep_loaded trial",
     "training": "epochs batch_size learning_rate own_rate momentum weight_decay optimiser device precision cpu_threads"
     " proximal_mu max_batches schedule warmup_rounds final_learning_rate decay_factor "
     "decay_rounds max_gradient_norm class_weights metrics personalisation",
@@ -24,7 +25,7 @@ NEUTRAL_TABLES = {
     "deadline_grows deadline_factor attempts wait_s owner_wait_s outage_wait_s rejoin_s "
     "open_for_s work count_late encoding sites",
     "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained "
-    "intervals patience",
+    "intervals patience final_test threshold_for external_sites group_name",
     "baseline": "rounds epochs batch_size learning_rate weight_decay",
     "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics only_listed max_dropout_fraction "
     "stage_deadline_s",
@@ -33,7 +34,8 @@ NEUTRAL_TABLES = {
     "journal": "keep_updates keep_models keep_best",
     "data": "scale categories classes min_count cohort training_only optional",
     "analysis": "confidence min_cell quorum",
-    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
+    "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites "
+    "on",
 }
 
 
