@@ -20,6 +20,7 @@ from fl.journal.event_log import Journal, read
 from fl.journal.state import Record, RunState
 from fl.projects.script import Command
 from fl.runfile import RunConfig
+from fl.runfile.rules.evidence_rules import has_study_steps
 from fl.system.files import Lock
 from fl.system.text import counted
 from fl.tasks.base import Task
@@ -80,7 +81,7 @@ def _obstacle(config: RunConfig, state: RunState, length_attribute: str, *, is_t
         return "rounds can only be added"
     if state.stopped:
         return "it has stopped early"
-    if config.evaluation.final_test or config.evaluation.threshold_for or config.evaluation.external_sites:
+    if has_study_steps(config.evaluation):
         return "its model has been chosen, and a final test, a threshold or an external site describes that one"
     if config.privacy:
         return "[privacy] has divided the budget among the original rounds"

@@ -16,6 +16,7 @@ from fl.config import unknown
 from fl.data.holdout import DEFAULT_FRACTION, holdout_of
 from fl.errors import ConfigError
 from fl.report.scaling import scaling_warning
+from fl.runfile.rules.evidence_rules import has_study_steps
 from fl.tasks.base import Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
 from simulations import subsets
@@ -166,7 +167,7 @@ def _with_fixed_data(scenario: Scenario, task: Task) -> tuple[Scenario, tuple[st
     if not config.kind.has_rounds or scenario.population.pooled:
         cause = "population.pooled" if config.kind.has_rounds else f"[{config.kind.table}]"
         raise ConfigError(f"a run with {cause} trains no federation to compare", hint="leave it out")
-    if config.evaluation.final_test or config.evaluation.threshold_for or config.evaluation.external_sites:
+    if has_study_steps(config.evaluation):
         raise ConfigError(
             "this comparison has no final test, threshold or external site",
             hint="add [baseline] and use fl sim run; --leave-one-site-out tests at each site in turn",

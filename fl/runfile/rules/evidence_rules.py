@@ -13,6 +13,11 @@ from fl.runfile.sections import EvaluationConfig, JournalConfig
 _STUDY_KEYS = ("final_test", "threshold_for", "external_sites")
 
 
+def has_study_steps(evaluation: EvaluationConfig) -> bool:
+    """Return whether a run has a final test, a threshold or an external site."""
+    return any(getattr(evaluation, key) for key in _STUDY_KEYS)
+
+
 def evaluation_for(config: Mapping[str, Any]) -> EvaluationConfig:
     """Return a run's ``[evaluation]`` with the keys that others imply, given the fields of a ``RunConfig``."""
     evaluation: EvaluationConfig = config["evaluation"]
@@ -20,7 +25,7 @@ def evaluation_for(config: Mapping[str, Any]) -> EvaluationConfig:
         return dataclasses.replace(evaluation, threshold_for=None)
     if evaluation.final_test is None and config["holdout"] and config["holdout"].validation:
         evaluation = dataclasses.replace(evaluation, final_test=True)
-    if evaluation.intervals is None and any(getattr(evaluation, key) for key in _STUDY_KEYS):
+    if evaluation.intervals is None and has_study_steps(evaluation):
         evaluation = dataclasses.replace(evaluation, intervals=True)
     if evaluation.threshold_for and evaluation.metrics:  # the rounds have no threshold yet
         metrics = tuple(name for name in evaluation.metrics if name not in decisions.METRICS)
