@@ -89,13 +89,16 @@ def _register_models(session: Session, run: Run, journal: Path, seen: JournalSum
         _record_lineage(session, run, journal)
         return _register_round(session, run, journal, seen, seen.final_model, now_s)
     config = run.run_file
-    rounds = [seen.committed]
+    result = seen.committed
     if config.get("journal", {}).get("keep_best"):
         state = load_state(journal)
         best = best_round(state, config["evaluation"].get("best_by"), directions=config["evaluation"].get("directions"))
         if best and (committed := state.round(best.round).committed):
-            rounds.insert(int(best.round == described_round(state, config)), committed)
-    return [_register_round(session, run, journal, seen, committed, now_s) for committed in rounds][-1]
+            other = committed
+            if best.round == described_round(state, config):
+                result, other = other, result
+            _register_round(session, run, journal, seen, other, now_s)
+    return _register_round(session, run, journal, seen, result, now_s)
 
 
 def _record_lineage(session: Session, run: Run, journal: Path) -> None:
