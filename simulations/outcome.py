@@ -69,7 +69,6 @@ class SimulatedRun(RunState):
 
     directory: Path
     _task: Task | Callable[[], Task] | None = None
-    _site_warnings: frozenset[str] = frozenset()
     _summary: RunSummary = dataclasses.field(default_factory=RunSummary)
 
     @classmethod
@@ -79,14 +78,14 @@ class SimulatedRun(RunState):
         summary = RunSummary()
         with contextlib.suppress(FLError):  # the journal may have been deleted
             summary = summarise(state, load_config(directory), directory)
-        site_warnings = summary.site_warnings()
         fields = {field.name: getattr(state, field.name) for field in _STATE_FIELDS}
-        fields["warnings"] = [*state._run_warnings, *site_warnings]
-        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings), _summary=summary)
+        fields["warnings"] = [*state._run_warnings, *summary.site_warnings()]
+        return cls(**fields, directory=directory, _summary=summary)
 
     @property
     def _run_warnings(self) -> list[str]:
-        return [warning for warning in self.warnings if warning not in self._site_warnings]
+        of_sites = set(self._summary.site_warnings())
+        return [warning for warning in self.warnings if warning not in of_sites]
 
     @property
     def metrics(self) -> dict[str, float]:

@@ -10,10 +10,9 @@ import math
 from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 
-import numpy as np
-
 from fl.arrays import F64, I64
 from fl.config import load
+from fl.data import people_counts
 from fl.errors import ConfigError, FLError
 from fl.tasks.interface.site import Site
 from fl.tasks.script.supplied.fedfleet_script import MAX_POOLED_COLUMNS, POOLED_NAME, STATISTICS
@@ -128,7 +127,7 @@ class CallData:
     @property
     def num_people(self) -> int | None:
         """The number of groups, if the script names any."""
-        return len(np.unique(self.people_N)) if self.has_groups else None
+        return people_counts.distinct(self.people_N) if self.has_groups else None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
