@@ -5,7 +5,7 @@ Such a step waits as a round does (``retry``), but for every *awaited* site inst
 ====================== =========================== ====================================
 run                    awaited sites               after the limit, or the last attempt
 ====================== =========================== ====================================
-a training             trained and external ones       it fails, and can be resumed
+a training             trained and external ones   it fails, and can be resumed
 a query or an analysis those of its earlier sums   it continues without the site
 ====================== =========================== ====================================
 

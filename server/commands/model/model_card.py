@@ -42,9 +42,7 @@ def _rows(card: ModelCard) -> Iterator[Row]:
         yield "weights", f"{model.erased}: {model.erased.reason}"
     yield "aliases", ", ".join(model.aliases) or "none"
     yield "run", f"{model.run}{deleted}, {f'round {model.round}, ' * bool(model.round)}project {model.project}"
-    if (
-        model.round or model.is_imported
-    ):  # the tensors of an analysis are an encoding, whose size is not a number of parameters
+    if model.round or model.is_imported:  # an analysis's tensors are an encoding, and not parameters
         yield "parameters", f"{model.parameters:,}"
     yield "size", console.human_bytes(model.size_bytes)
     yield "digest", model.digest

@@ -239,7 +239,7 @@ class DeployedRun:
 
     @property
     def metrics(self) -> dict[str, float]:
-        """The metrics of the result, or of the newest model while the run goes on, as in ``SimulatedRun.metrics``."""
+        """The metrics of the result, or of the newest model during the run, as in ``SimulatedRun.metrics``."""
         run = self._client.run(self.name)
         if not run.run_kind.has_rounds:
             return query_result.figures(self._client, run)

@@ -1,7 +1,7 @@
 """Notices changes in place of the examples that a dataset holds, beyond the few objects that a snapshot visits.
 
-Only a rare class may be augmented, and it may lie at the end of a list. So all examples count, up to limits beyond
-which they are sampled evenly.
+Only a rare class may be augmented, and it may be stored at the end of a list. So all examples count, up to limits
+beyond which they are sampled evenly.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ def serve(control: socket.socket) -> None:
             else:
                 answer = _fork_session()
                 if answer == 0:
-                    random.setstate(random_state)  # Python seeds it anew in each fork
+                    random.setstate(random_state)  # Python seeds it again in each fork
                     _move(order)
                     return
             control.sendall(json.dumps(answer).encode() + b"\n")
