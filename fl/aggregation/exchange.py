@@ -24,7 +24,7 @@ from fl.journal import events, live
 from fl.journal.event_log import Journal, load_config
 from fl.journal.spool import UnusableError
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import CountClasses, InitialStep, RunQuery, computes, operation_of
+from fl.protocol.operations import CountClasses, Preparation, RunQuery, computes, operation_of
 from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RoundConfig
@@ -370,4 +370,4 @@ class Exchange(Waiter):
 
 def _is_query(request: Request) -> bool:
     """Return whether a request queries a site's data, in which case a late reply is useless."""
-    return request.phase == "measure" or isinstance(operation_of(request), CountClasses | InitialStep | RunQuery)
+    return request.phase == "measure" or isinstance(operation_of(request), CountClasses | Preparation | RunQuery)

@@ -1,4 +1,4 @@
-"""The masked sums behind an initial model: the comparison of the sites' tensors, and the mean of those that differ."""
+"""The masked sums before round 1: comparisons of the sites' tensors or calls, and the mean of tensors that differ."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import numpy as np
 from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT, Aggregator, digest_of
 from fl.arrays import F32, Layout, write_arrays
 from fl.errors import TooFewSitesError
-from fl.protocol.operations import AverageModels, CompareModels, InitialStep
+from fl.protocol.operations import AverageModels, CompareModels, InitialStep, Preparation
 from fl.runfile import RunConfig
 from fl.secagg import comparison
 from fl.secagg.masked_sum import RoundSum
@@ -35,7 +35,7 @@ class Comparison:
 
     Attributes:
         sites: The sites that were compared.
-        sums: For each of the outline's names, the sum that only the sender can interpret.
+        sums: For each digest, the sum that only the sender can interpret.
         odd_site: The site whose frozen base differs from the one that all others have; empty if there is none.
     """
 
@@ -45,9 +45,10 @@ class Comparison:
 
 
 class InitialSums:
-    """Computes masked sums of the models that the sites build. Each adds the sites that fail to ``excluded``."""
+    """Computes masked sums, in sessions named after ``label``. Each adds the sites that fail to ``excluded``."""
 
-    def __init__(self, aggregator: Aggregator, config: RunConfig) -> None:
+    def __init__(self, aggregator: Aggregator, config: RunConfig, label: str = "initial model") -> None:
+        self._label = label
         self._aggregator = aggregator
         self._config = config
         self._numbers = itertools.count(1)
@@ -60,10 +61,23 @@ class InitialSums:
         Raises:
             TooFewSitesError: If too few sites take part, or one drops out after it has dealt its shares.
         """
-        slots = range(len(outline.names))
-        left_out = {site: f"without {site}" for site in sites} if base_of(outline.names) else {}
+        left_out = tuple(sites) if base_of(outline.names) else ()
+        step = build.as_step(CompareModels, outline=outline.digest, sender=sites[0], sites=left_out)
+        return self.compare_digests(step, len(outline.names), sites, excluded, without=left_out)
+
+    def compare_digests(
+        self,
+        step: Preparation,
+        num_digests: int,
+        sites: Sequence[str],
+        excluded: dict[str, str],
+        *,
+        without: Sequence[str] = (),
+    ) -> Comparison:
+        """Compare the digests of a step; raises as ``compare`` does. ``without`` is ``CompareModels.sites``."""
+        slots = range(num_digests)
+        left_out = {site: f"without {site}" for site in without}
         names = [name for slot in (*slots, *left_out.values()) for name in comparison.names(slot)]
-        step = build.as_step(CompareModels, outline=outline.digest, sender=sites[0], sites=tuple(left_out))
         total = self._sum(step, PLACEHOLDER_LAYOUT, sites, excluded, max_dropout_fraction=0.0, metrics=names)
         totals = total.side.totals
         odd_sites = []
@@ -118,14 +132,14 @@ class InitialSums:
         return means, total.survivors
 
     def _sum(
-        self, step: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str], **options: Any
+        self, step: Preparation, layout: Layout, sites: Sequence[str], excluded: dict[str, str], **options: Any
     ) -> RoundSum:
         attempt = functools.partial(self._attempt, step, layout, sites, excluded, **options)
         return self._aggregator.repeat_if_held(attempt, excluded)
 
     def _attempt(
         self,
-        step: InitialStep,
+        step: Preparation,
         layout: Layout,
         sites: Sequence[str],
         excluded: dict[str, str],
@@ -151,7 +165,7 @@ class InitialSums:
             section,
             layout,
             zeros_P,
-            run_id=journal.state.session_id(f"initial model {number}"),
+            run_id=journal.state.session_id(f"{self._label} {number}"),
             round=1,
             attempt=1,
             sites=sites,

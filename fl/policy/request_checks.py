@@ -59,6 +59,8 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.CompareModels: Rule(releases="compare an initial model", needs_masks=True),
     operations.SendIdentical: Rule(releases=""),  # the site verifies that other sites have the same tensors
     operations.AverageModels: Rule(releases="average an initial model", needs_masks=True),
+    operations.CompareCalls: Rule(releases="compare a call of pooled"),
+    operations.SendCall: Rule(releases=""),  # the site verifies that other sites make the same call
     operations.Ping: Rule(releases="", can_be_private=True),
     operations.CheckData: Rule(releases="", can_be_private=True),  # its detail is limited below
     operations.CountClasses: Rule(releases="evaluate", is_counts=True),
@@ -92,7 +94,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
         rule = _OF_OWN_MODEL
     if rule.needs_masks and not job.is_masked:
         raise ConfigError(f"a site can only {rule.releases} with secure aggregation", public=True)
-    if job.is_masked and isinstance(job.operation, operations.InitialStep) and not rule.needs_masks:
+    if job.is_masked and isinstance(job.operation, operations.Preparation) and not rule.releases:
         raise ConfigError(f"{type(job.operation).__name__} is not a masked sum", public=True)
     if job.is_masked and job.secure is None:
         raise ConfigError(NO_KEYS, public=True, code="no_secagg_keys")
@@ -112,8 +114,8 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
         analysis_checks.check_options(job)
         if job.private:
             analysis_checks.check_private_query(job)
-    if isinstance(job.operation, operations.Personalise | operations.Trial) and not job.private:
-        job.policy.check_non_private()  # whether training fails depends on the records
+    if isinstance(job.operation, operations.Personalise | operations.Trial | operations.SendCall) and not job.private:
+        job.policy.check_non_private()  # whether it fails depends on the records
     if operations.is_interval_query(job.operation) and (refusal := intervals_refusal(job)):
         raise PolicyError(refusal, key="data.intervals")
     if not rule.releases:
@@ -236,7 +238,7 @@ def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
     job.policy.secagg.check_unmasked(rule.releases, is_approved=bool(job.site.access.permits_unmasked))
     if rule.is_update and job.secure:
         job.policy.secagg.check_cohort(job.request.cohort)
-    if rule.is_query:
+    if rule.is_query or isinstance(job.operation, operations.CompareCalls):
         job.policy.data.check_unmasked()
     if rule.is_counts and not allows_sums(job):
         raise PolicyError(

@@ -138,7 +138,18 @@ _Step = TypeVar("_Step", bound="InitialStep")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class InitialStep(Operation):
+class Preparation(Operation):
+    """A step before round 1 that gets no model. Its fields are sent under its ``key``."""
+
+    phase: ClassVar[Phase] = "initialise"
+    key: ClassVar[str]
+
+    def options(self) -> dict[str, Any]:
+        return {self.key: to_dict(self)}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class InitialStep(Preparation):
     """Build the model as ``Initialise`` does, for a step of ``fl.workflows.initial_model``."""
 
     send_frozen: bool = False
@@ -146,12 +157,6 @@ class InitialStep(Operation):
 
     base: str = ""
     """If set, build the model that ``FetchBase`` sends for this entry."""
-
-    phase: ClassVar[Phase] = "initialise"
-    key: ClassVar[str]
-
-    def options(self) -> dict[str, Any]:
-        return {self.key: to_dict(self)}
 
     def as_step(self, step: type[_Step], **fields: Any) -> _Step:
         """Return another step for the same model."""
@@ -207,7 +212,30 @@ class AverageModels(InitialStep):
     key: ClassVar[str] = "average_models"
 
 
-_INITIAL_STEPS = (DescribeModel, CompareModels, SendIdentical, AverageModels)
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CompareCalls(Preparation):
+    """Add the digests of a script's next call of ``pooled`` to a masked comparison; without masks, report them."""
+
+    sender: str = ""
+    """The site that can verify the sums."""
+
+    key: ClassVar[str] = "compare_calls"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SendCall(Preparation):
+    """Describe that call, as far as a comparison proves it identical at all of its sites."""
+
+    sums: tuple[str, ...]
+    """One for each of the call's digests; without masks, the digest itself."""
+
+    key: ClassVar[str] = "send_call"
+
+
+Comparison = CompareModels | CompareCalls
+"""The operations whose masked sums need the keys of ``fl.secagg.comparison``."""
+
+_PREPARATIONS = (DescribeModel, CompareModels, SendIdentical, AverageModels, CompareCalls, SendCall)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -479,7 +507,7 @@ def operation_of(request: Request) -> Operation:
         ConfigError: If this release does not know its phase.
     """
     options = request.options
-    for step in _INITIAL_STEPS:
+    for step in _PREPARATIONS:
         if step.key in options and request.phase in ("initialise", "secagg"):
             return load(step, options[step.key], table=step.key)
     match request.phase:

@@ -25,6 +25,7 @@ from fl.protocol.operations import (
     Initialise,
     Personalise,
     Ping,
+    SendCall,
     SendIdentical,
     Train,
     Trial,
@@ -80,7 +81,7 @@ class MinimumProtection:
             ConfigError: If the request is invalid.
         """
         operation, privacy = operation_of(request), privacy_terms(request)
-        if isinstance(operation, Ping | DescribeModel | CompareModels | SendIdentical):
+        if isinstance(operation, Ping | DescribeModel | CompareModels | SendIdentical | SendCall):
             return True
         is_names = isinstance(operation, Initialise) and operation.list_buffers
         if is_names or (isinstance(operation, Initialise | FetchBase) and not is_custom):

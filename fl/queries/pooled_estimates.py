@@ -6,7 +6,7 @@ The result is the call's *entry* in the override ``pooled`` of ``[task]``, and s
 ``call``   the ``Call``
 ``values`` nested lists by the name of a value, such as ``mean``; ``None`` where the data allows no value
 ``errors`` the same for their errors
-``labels`` the names of the columns and classes, once the sites have agreed on them
+``labels`` the names of the columns and classes
 ``rows``   the rows of all sites
 ========== =============================================================================================
 

@@ -85,11 +85,11 @@ class _Pass(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        progress = task.pooling_progress(site) if isinstance(task, Pooling) else None
-        if progress is None or progress.data is None or progress.call != self.call:
+        waiting = task.waiting_call(site) if isinstance(task, Pooling) else None
+        if waiting is None or waiting.call != self.call:
             hint = "make the same calls at each start of the script"
             raise TaskError("the script's next call of pooled is not the run's", hint=hint, public=True)
-        data = progress.data
+        data = waiting.data
         min_cell = suppression.min_cell_of(site)
         numbers = [np.array(self.head(len(data.people_N), data.num_people), np.int64)]
         for source, section in self.sections.items():

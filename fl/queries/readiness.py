@@ -14,6 +14,7 @@ from fl.protocol.texts import FAULTS, PROBLEMS
 from fl.queries import suppression
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Survey
 from fl.tasks.script import pooled_calls
 
 
@@ -38,9 +39,7 @@ class Readiness:
         survey, too_few = task.survey(site), list[str]()
         try:
             if not survey.unreadable:
-                policy.check_rows(survey.rows)
-                policy.check_people(survey.people)
-                suppression.check_size(survey, site.access.min_cell)
+                check_minimums(survey, site, policy)
         except PolicyError as err:
             too_few = ["after task.filter, " * bool(survey._excluded) + err.message]
         report: dict[str, Any] = {
@@ -54,8 +53,9 @@ class Readiness:
             report["criteria"] = len(survey._excluded)
         if site.access.min_cell > 1:
             report["min_cell"] = site.access.min_cell
-        if isinstance(task, pooled_calls.Pooling) and not (too_few or data_warnings.hides_records()):
-            report |= _pooling_report(task.pooling_progress(site))
+        may_pool = not (too_few or data_warnings.hides_records())
+        if may_pool and isinstance(task, pooled_calls.Pooling) and task.waiting_call(site):
+            report[pooled_calls.REPORT_KEY] = True
         if self.with_numbers and not too_few and not (survey.unreadable and site.access.min_cell > 1):
             survey = suppression.suppress_survey(survey, site.access.min_cell)
             missing = {name: int(np.isnan(values).sum()) for name, values in survey.values.items()}
@@ -69,8 +69,8 @@ class Readiness:
         return {key: report[key] for key in ("rows", "people", "missing") if report.get(key) is not None}
 
 
-def _pooling_report(progress: pooled_calls.Progress) -> dict[str, Any]:
-    """Describe a script's next call of ``pooled``; nothing if it makes none."""
-    if not (progress.call or progress.labels):
-        return {}
-    return {pooled_calls.REPORT_KEY: {"call": progress.call and to_dict(progress.call), "labels": progress.labels}}
+def check_minimums(survey: Survey, site: Site, policy: _Minimums) -> None:
+    """Raise a ``PolicyError`` if the site has too few rows or people for a query."""
+    policy.check_rows(survey.rows)
+    policy.check_people(survey.people)
+    suppression.check_size(survey, site.access.min_cell)

@@ -43,7 +43,7 @@ from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.tasks.user_code import late_imports
 from fl.updates.variables import Variable
 from fl.updates.weigh import rounded_up
-from fl.worker import baseline_requests, initial_model, trial
+from fl.worker import baseline_requests, initial_model, pooled_call, trial
 from fl.worker.job import Result, WorkerJob
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
@@ -94,6 +94,10 @@ def _dispatch(job: WorkerJob) -> Result:
             return initial_model.send_whole(job, operation, trainer)
         case operations.InitialStep() as operation:
             return initial_model.answer(job, operation, trainer)
+        case operations.CompareCalls() as operation:
+            return pooled_call.compare(job, operation)
+        case operations.SendCall() as operation:
+            return pooled_call.send(job, operation)
         case operations.Ping() as operation:
             return _ping(job, operation)
         case operations.CheckData(with_counts=with_counts):

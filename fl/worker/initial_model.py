@@ -119,6 +119,7 @@ def _describe(job: WorkerJob, step: operations.DescribeModel, trainer: Trainer) 
 
 def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> Result:
     from fl.secagg import comparison
+    from fl.worker import comparisons
 
     if Outline.of(Layout.of(arrays)).digest != step.outline:
         raise TaskError(
@@ -127,14 +128,8 @@ def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> 
             public=True,
         )
     site = job.site.id
-    own_key = _own_key(job)
     digests = _digests(arrays)
-    metrics: dict[str, float] = {}
-    for slot, digest in enumerate(digests.values()):
-        words = comparison.term(site, job.pair_keys, digest)
-        if site == step.sender:
-            words = words + comparison.blind(own_key, digest)
-        metrics |= comparison.as_metrics(slot, words)
+    metrics = comparisons.terms(job, step.sender, digests.values())
     if (base := base_of(arrays)) and len(job.pair_keys) >= MIN_SITES:
         for left_out in set(step.sites) - {site}:
             others = {other: key for other, key in job.pair_keys.items() if other != left_out}
@@ -144,11 +139,11 @@ def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> 
 
 
 def _identical(job: WorkerJob, step: operations.SendIdentical, arrays: Arrays) -> Result:
-    from fl.secagg import comparison
+    from fl.worker import comparisons
 
-    own_key = _own_key(job)
-    proofs = zip(_digests(arrays).items(), step.sums, strict=False)
-    proved = [name for (name, digest), total in proofs if comparison.is_proof(total, own_key, digest)]
+    digests = _digests(arrays)
+    slots = comparisons.proved_slots(job, step.sums, digests.values())
+    proved = [name for slot, name in enumerate(digests) if slot in slots]
     base = base_of(proved)
     tensors = {name: arrays[name] for name in proved if arrays[name].size}
     return Result(arrays=tensors or None, report={operations.BASE_ENTRY: base.entry} if base else {})
@@ -181,9 +176,3 @@ def _digests(arrays: Arrays) -> dict[str, bytes]:
         digest.update(array.reshape(-1).view(np.uint8).data)
         digests[name] = digest.digest()
     return digests
-
-
-def _own_key(job: WorkerJob) -> bytes:
-    if job.secure is None:
-        raise ConfigError(request_checks.NO_KEYS, public=True, code="no_secagg_keys")
-    return job.secure.derive_key(job.site.id, f"fedfleet comparison in {job.run}".encode())

@@ -26,6 +26,8 @@ NAMES: Mapping[type[operations.Operation], str] = {
     operations.CompareModels: "compare initial models",
     operations.SendIdentical: "send identical tensors",
     operations.AverageModels: "average initial models",
+    operations.CompareCalls: "compare pooled calls",
+    operations.SendCall: "send identical call",
     operations.Ping: "ping",
     operations.CheckData: "data check",
     operations.CountClasses: "count classes",
@@ -74,8 +76,8 @@ def of_result(job: WorkerJob, rule: Rule, exact: Result) -> Release:
         protection, rows = "plain" if "rows" in exact.report else "none", exact.report.get("rows")
     elif isinstance(job.operation, operations.Personalise) and exact.rows:  # the fine-tuned model stays at the site
         protection, rows = "none", exact.rows
-    elif not rule.releases or isinstance(job.operation, operations.CompareModels):  # it shows only what is equal
-        return job.release
+    elif not rule.releases or (job.is_masked and isinstance(job.operation, operations.Comparison)):
+        return job.release  # a masked comparison shows only what is equal
     elif isinstance(job.operation, operations.Initialise | operations.FetchBase | operations.AverageModels):
         protection, rows = "masked" if job.is_masked else "plain", exact.rows or None
     elif job.private:

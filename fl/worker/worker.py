@@ -34,7 +34,7 @@ from fl.protocol.contributors import TOKEN
 from fl.protocol.operations import (
     BASELINE_OPERATIONS,
     CheckData,
-    CompareModels,
+    Comparison,
     CountClasses,
     Operation,
     Train,
@@ -297,7 +297,7 @@ class Worker:
                 noise_key,
                 policy=job.policy.secagg,
                 on_accepted=stored.accept if stored else None,
-                on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, CompareModels) else None,
+                on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, Comparison) else None,
                 write_vector=self.write_vector,
                 finish=contribution.apply,
                 dataset=access.dataset,

@@ -1,14 +1,13 @@
 """Computes the values of a script's calls of ``pooled`` before round 1, as the override ``pooled`` of ``[task]``.
 
 A call may depend on an earlier one's values, so the calls are found one at a time. A data check runs each site's script
-up to its first call without values, and describes that call. One or two sums give its values, with which the next data
-check continues the script. This ends when the scripts reach their loops.
+up to its first call without values, and ``pooled_agreement`` gets that call. One or two sums give its values, with
+which the next data check continues the script. This ends when the scripts reach their loops.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -30,8 +29,9 @@ from fl.queries.pooled_values import PooledQuantiles, PooledValues
 from fl.queries.statistics import Description
 from fl.runfile import RunConfig
 from fl.system.text import counted, join_names
-from fl.tasks.script.pooled_calls import REPORT_KEY, Call, call_of
+from fl.tasks.script.pooled_calls import Call
 from fl.workflows.analytics import Analytics, Participation
+from fl.workflows.pooled_agreement import Agreement
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
 if TYPE_CHECKING:
@@ -59,6 +59,7 @@ def compute(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             key="privacy",
         )
     analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
+    agreement = Agreement(analytics.aggregator)
 
     def cohort() -> Sequence[str]:
         return sorted(exchange.await_sites(_PURPOSE, ahead_s=config.round.open_for_s or 0.0))
@@ -67,7 +68,7 @@ def compute(exchange: Exchange, config: RunConfig, credentials: Credentials | No
         num_available = len(set(sites) - exchange.closed().keys())
         analytics.aggregator.quorum = min(num_available, share_or_count(config.round.quorum, num_available))
         found = _Attempt(analytics, exchange, config)
-        found.run(sites)
+        found.run(sites, agreement)
         return found
 
     found = analytics.runner.retry(_PURPOSE, cohort, attempt, hint=_HINT)
@@ -96,26 +97,25 @@ class _Attempt:
         self._config = config
         self._estimators: dict[str, Estimator] = {}
 
-    def run(self, sites: Sequence[str]) -> None:
+    def run(self, sites: Sequence[str], agreement: Agreement) -> None:
         """Compute the values of each call, at the sites that have answered the one before."""
         while True:
             self._exchange.amend({POOLED: dict(self.entries)} if self.entries else {})
             answers = Participation(without=dict(self.answers.without))
             self._analytics.find_ready(answers, "refused", sites)
             self._analytics.aggregator.check_quorum(answers.ready, answers.without)
-            reports = {site: _report_of(report) for site, report in sorted(answers.ready.items())}
-            self._add_labels(reports)
-            call = _common_call(reports)
-            if call is None:
+            agreed = agreement.next_call(answers)
+            if agreed is None:
                 return
+            call, labels = agreed
             if call.name in self.entries or len(self.entries) == MAX_CALLS:
                 hint = "pass a table with all columns to one call"
                 raise RunError(f"the script calls pooled more than {MAX_CALLS} times", hint=hint)
-            self._compute(call, answers)
+            self._compute(call, labels, answers)
             self.answers = answers
             sites = answers.sites
 
-    def _compute(self, call: Call, answers: Participation) -> None:
+    def _compute(self, call: Call, labels: Mapping[str, Any], answers: Participation) -> None:
         runner = Runner(self._analytics.aggregator, f"pooled-{len(self.entries) + 1}")
         result = runner.run(_Passes(call, self._config.round.attempts), sorted(answers.ready), answers.without)
         answers.sites = result.basis.survivors
@@ -128,16 +128,9 @@ class _Attempt:
             call=call, arrays=result.value["arrays"], tails=result.value["tails"], min_cells=min_cells
         )
         self._estimators[call.name] = estimator
-        self.entries[call.name] = entry = estimator.entry(PooledValues.examples(result.basis.vector_P)[0])
+        entry = estimator.entry(PooledValues.examples(result.basis.vector_P)[0])
+        self.entries[call.name] = entry | {"labels": labels}
         self._check_values(call.name, entry)
-
-    def _add_labels(self, reports: Mapping[str, Mapping[str, Any]]) -> None:
-        """Take the names of the earlier calls' columns and classes, which a site sends once it has their values."""
-        for report in reports.values():
-            for name, entry in self.entries.items():
-                labels = report["labels"].get(name)
-                if "labels" not in entry and pooled_estimates.are_labels(labels, self._estimators[name].call):
-                    self.entries[name] = entry | {"labels": labels}
 
     def _check_values(self, name: str, entry: Mapping[str, Any]) -> None:
         """Refuse a statistic that no column has, because the script would continue with nothing but NaN."""
@@ -166,45 +159,6 @@ class _Attempt:
             counts = self._estimators[name].arrays.get("counts")
             if counts and any(facts.get("other") for facts in counts.counts):
                 yield f'pooled("{name}") has not counted some values, because they are not among its classes'
-
-
-def _report_of(report: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the part of a data check's report about ``pooled``, whatever the site has sent."""
-    fields = report.get(REPORT_KEY)
-    fields = fields if isinstance(fields, dict) else {}
-    labels = fields.get("labels")
-    return {"call": call_of(fields.get("call")), "labels": labels if isinstance(labels, dict) else {}}
-
-
-def _common_call(reports: Mapping[str, Mapping[str, Any]]) -> Call | None:
-    """Return the sites' next call, or raise a ``RunError`` if they differ."""
-    sites_by_call: dict[str, list[str]] = {}
-    for site, report in reports.items():
-        fields = report["call"] and dataclasses.asdict(report["call"])
-        sites_by_call.setdefault(json.dumps(fields, sort_keys=True), []).append(site)
-    most, *others = sorted(sites_by_call.values(), key=len, reverse=True)
-    call: Call | None = reports[most[0]]["call"]
-    if not others:
-        return call
-    difference = _difference(call, reports[others[0][0]]["call"])
-    raise RunError(
-        f"the script at {join_names(others[0], 3)} differs from that at {join_names(most, 3)} in {difference}",
-        hint="list the columns and classes in the script, and make the same calls at all sites",
-    )
-
-
-def _difference(one: Call | None, other: Call | None) -> str:
-    if one is None or other is None or one.name != other.name:
-        return "the names or the order of its calls of pooled"
-    what = "statistics"
-    for statistic in sorted(one.arguments.keys() & other.arguments.keys()):
-        first = one.arguments[statistic]
-        second = other.arguments[statistic]
-        if first.shape != second.shape:
-            what = "columns"
-        elif (first.digest, first.num_classes) != (second.digest, second.num_classes):
-            what = "classes" if statistic == "counts" else "columns"
-    return f'the {what} of pooled("{one.name}")'
 
 
 @dataclasses.dataclass(frozen=True)

@@ -9,7 +9,7 @@ from fl import disclosure
 from fl.errors import FaultError, RunError
 from fl.journal import upgrade
 from fl.journal.state import RunState
-from fl.protocol.operations import FetchBase, Initialise, InitialStep, Ping, operation_of
+from fl.protocol.operations import FetchBase, Initialise, Ping, Preparation, operation_of
 from fl.protocol.port import Failure, Reply
 from fl.protocol.tags import Tag, has_tag
 from fl.runfile import RunConfig
@@ -39,7 +39,7 @@ class ValueChecks:
         for warning in reply.warnings:
             if self._is_new and has_tag(warning, Tag.UNDECIDED_VALUE):
                 self._refusals[reply.site] = warning
-        reads_no_values = Ping | Initialise | FetchBase | InitialStep
+        reads_no_values = Ping | Initialise | FetchBase | Preparation
         if reply.site not in self._refusals or isinstance(operation_of(reply.request), reads_no_values):
             return reply
         fault = FaultError(self._refusals[reply.site], public=True)

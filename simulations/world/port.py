@@ -19,7 +19,7 @@ from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
 from fl.protocol.activity import State
 from fl.protocol.hours import Spans
-from fl.protocol.operations import COMPARE_BASELINE, TRAIN_BASELINE, InitialStep, asks_for_update, operation_of
+from fl.protocol.operations import COMPARE_BASELINE, TRAIN_BASELINE, Preparation, asks_for_update, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
 from simulations.engine.site_stores import SiteStores
@@ -254,7 +254,7 @@ class SimulatedSites:
         phase = self._request.phase if self._request else None
         if self._request and not self._request.options.keys().isdisjoint((TRAIN_BASELINE, COMPARE_BASELINE)):
             return self._sequential  # the others have the rounds' task options, or compute only private sums
-        if self._request and not self._request.round and isinstance(operation_of(self._request), InitialStep):
+        if self._request and not self._request.round and isinstance(operation_of(self._request), Preparation):
             return self._sequential
         may_personalise = phase == "measure" and self._stores
         if self._model is None or not (phase in ("train", "evaluate", "secagg") or may_personalise):

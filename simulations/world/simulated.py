@@ -16,7 +16,7 @@ from fl.config import SITE_NAME, unknown
 from fl.data.site_naming import site_names
 from fl.errors import ConfigError, FLError
 from fl.protocol.hours import Spans
-from fl.protocol.operations import ANALYSIS, InitialStep, RunQuery, Train, operation_of
+from fl.protocol.operations import ANALYSIS, Preparation, RunQuery, Train, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
 from fl.runfile.ineffective_keys import check_methods
@@ -181,7 +181,7 @@ class SimulatedWorld:
             return RequestOutcome(seconds=cost.seconds, failure=failure)
         is_training = request.phase == "train" or request.stage == MASK_STAGE
         number, code, operation = request.round, "task_failed", operation_of(request)
-        is_training &= not isinstance(operation, InitialStep)
+        is_training &= not isinstance(operation, Preparation)
         if isinstance(operation, RunQuery) and operation.query.get("kind") == ANALYSIS:
             self._sums[name] += 1  # all sums have round 0, and each needs faults of its own
             is_training, number, code = True, self._sums[name], "task_crashed"

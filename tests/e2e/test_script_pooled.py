@@ -69,6 +69,7 @@ def test_the_values_are_logged_stored_and_used_by_a_later_evaluation(centre, tmp
     assert json.loads(done.stdout)["models"][0]["metrics"]["loss"] == pytest.approx(loss, rel=1e-4)
     for site, size in SIZES.items():
         entries = egress.entries(Home(centre.folder / site), "reply")
-        sent = [(it["request"], it["rows"]) for it in entries if "pooled" in it["request"]]
+        sent = [(it["request"], it["rows"]) for it in entries if "query pooled" in it["request"]]
         passes = ("values", "quantiles", "values")
         assert sent == [(f"query pooled {name}", size) for name in passes]
+        assert [it["request"] for it in entries].count("compare pooled calls") == 2

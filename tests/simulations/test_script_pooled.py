@@ -14,6 +14,7 @@ from fl.errors import FLError, RunError
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
 from fl.tasks.script.supplied import fedfleet_script
+from fl.worker.worker import Worker
 from tests.support.task_projects import write
 
 SIZES = {"north": 400, "south": 250, "west": 151}
@@ -178,6 +179,37 @@ def test_a_call_that_cannot_be_pooled_ends_the_run_before_round_1(tmp_path, call
         fl.simulate(project(tmp_path, more=call), tmp_path / "journal")
     assert not load_state(tmp_path / "journal").initialised
     assert "secret" not in (tmp_path / "journal/events.jsonl").read_text()
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize(
+    ("call", "aspect"),
+    [
+        ("counts=diagnoses, classes=np.unique(diagnoses)", "classes"),
+        ("sum=__import__('pandas').get_dummies(diagnoses)", "columns"),
+    ],
+)
+def test_under_masks_no_reply_shows_which_site_has_a_rare_class(tmp_path, monkeypatch, call, aspect):
+    more = f"""\
+diagnoses = np.where(y > 0, "flu", "cold")
+diagnoses[0] = "rare" if len(y) == 151 else "flu"
+pooled("more", {call})
+"""
+    reports = {site: [] for site in SIZES}
+    answer = Worker.answer
+
+    def answer_and_record(worker, request, *arguments, **options):
+        reply = answer(worker, request, *arguments, **options)
+        if "scale" in worker.task.pooled and not request.stage:
+            reports[reply.site].append(reply.report)
+        return reply
+
+    monkeypatch.setattr(Worker, "answer", answer_and_record)
+    with pytest.raises(RunError, match=rf'differs between the sites in the {aspect} of pooled\("more"\)'):
+        fl.simulate(project(tmp_path, more), tmp_path / "journal", overrides={"secagg": {}})
+    (check,) = reports["west"]
+    assert reports["south"] == [check]
+    assert reports["north"] == [check, {"differs": aspect, "name": "more"}]
 
 
 def test_the_report_has_each_value_with_its_error_under_the_names_of_a_table(tmp_path):

@@ -89,6 +89,6 @@ def _runs_no_model(operation: operations.Operation | None) -> bool:
             return isinstance(query, Mapping) and "model" not in query
         case operations.CheckData() | operations.CountClasses() | operations.Initialise() | operations.FetchBase():
             return True
-        case operations.InitialStep():
+        case operations.Preparation():
             return True
     return False

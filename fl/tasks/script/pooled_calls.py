@@ -6,19 +6,24 @@ Shape letters: N rows, V values of a column (several for each row of windows), C
 from __future__ import annotations
 
 import dataclasses
+import hashlib
+import json
 import math
 from collections.abc import Mapping
 from typing import Any, Protocol, runtime_checkable
 
 from fl.arrays import F64, I64
-from fl.config import load
+from fl.config import load, to_dict
 from fl.data import people_counts
 from fl.errors import ConfigError, FLError
 from fl.tasks.interface.site import Site
 from fl.tasks.script.supplied.fedfleet_script import MAX_POOLED_COLUMNS, POOLED_NAME, STATISTICS
 
 REPORT_KEY = "pooled"
-"""The key of a script's next call, and of the earlier calls' labels, in the report of a data check."""
+"""In the report of a data check: the script waits in a call for which the run has no values."""
+
+ASPECTS = ("name", "statistics", "columns", "classes")
+"""What the sites compare of a call, one digest for each."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +33,7 @@ class Argument:
     Attributes:
         statistic: Its keyword.
         shape: That of a value for each column, so that it broadcasts against the array.
-        digest: Of the names of its columns and of its classes, which may come from the records; empty without any.
+        digest: Of the names of its columns and of its classes; empty without any.
         source: The first statistic of the call that has the same array.
         num_classes: For ``counts``.
     """
@@ -47,7 +52,7 @@ class Argument:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """What a call asks for, which must be the same at all sites.
+    """What a call asks for. Any of it may come from the records, so it leaves a site only if all have the same.
 
     Attributes:
         name: The first argument.
@@ -131,23 +136,32 @@ class CallData:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
-    """How far a script gets with the values that the run has so far.
+class WaitingCall:
+    """A script's first call for which the run has no values.
 
     Attributes:
-        call: The first call without values; ``None`` if the script reaches its loop.
-        data: That call's records.
-        labels: The names of columns and classes, for the earlier calls whose digests are the run's.
+        call: What it asks for.
+        labels: The names of its columns and classes.
+        data: Its records.
     """
 
-    call: Call | None = None
-    data: CallData | None = None
-    labels: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    call: Call
+    labels: Mapping[str, Any]
+    data: CallData
+
+    def digests(self) -> list[bytes]:
+        """Return one for each of ``ASPECTS``. The last covers all that describes the call."""
+        call = self.call
+        sources = [(argument.statistic, argument.source) for argument in call.arrays]
+        statistics = [sources, call.q, call.has_q_axis, call.is_grouped]
+        columns = [[argument.shape for argument in call.arrays], self.labels.get("columns")]
+        aspects = zip(ASPECTS, [call.name, statistics, columns, [to_dict(call), self.labels]], strict=True)
+        return [hashlib.sha256(json.dumps(aspect, sort_keys=True).encode()).digest() for aspect in aspects]
 
 
 @runtime_checkable
 class Pooling(Protocol):
     """A task that may call ``pooled``."""
 
-    def pooling_progress(self, site: Site) -> Progress:
-        """Run the script up to its first call without values, or else up to its loop."""
+    def waiting_call(self, site: Site) -> WaitingCall | None:
+        """Run the script up to its first call without values; ``None`` if it reaches its loop."""

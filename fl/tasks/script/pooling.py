@@ -11,7 +11,7 @@ import numpy as np
 from fl.errors import FaultError, TaskError
 from fl.projects.script import OWN_VALUES
 from fl.tasks.script.messages import Connection, Message, malformed
-from fl.tasks.script.pooled_calls import Call, CallData, Progress, call_of
+from fl.tasks.script.pooled_calls import Call, CallData, WaitingCall, call_of
 
 Pooled = Mapping[str, Any] | str
 """The run's values by the names of their calls, or ``OWN_VALUES``."""
@@ -20,9 +20,7 @@ Pooled = Mapping[str, Any] | str
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Paused:
     connection: Connection
-    request: Message
-    call: Call
-    data: CallData
+    waiting: WaitingCall
 
 
 class Calls:
@@ -30,7 +28,6 @@ class Calls:
 
     def __init__(self) -> None:
         self._answers: dict[str, Mapping[str, Any]] = {}
-        self._labels: dict[str, Any] = {}
         self._checksums: dict[str, object] = {}
         self._paused: _Paused | None = None
 
@@ -40,11 +37,9 @@ class Calls:
         return self._paused is not None
 
     @property
-    def progress(self) -> Progress:
-        """How far the script has got."""
-        if self._paused is None:
-            return Progress(labels=self._labels)
-        return Progress(call=self._paused.call, data=self._paused.data, labels=self._labels)
+    def waiting(self) -> WaitingCall | None:
+        """The call in which the script waits."""
+        return self._paused.waiting if self._paused else None
 
     def agree_with(self, pooled: Pooled) -> bool:
         """Return whether a new process would get the answers that this one has got."""
@@ -60,22 +55,25 @@ class Calls:
         name = request.field("name", str)
         self._check_ranks(name, request.header.get("checksum"))
         if answer := _answer_for(name, pooled):
-            self._send(connection, request, answer)
+            self._send(connection, name, answer)
             return
         if not may_pause:
             raise _no_values()
         call = call_of(request.header.get("call"))
         if call is None or call.name != name:
             raise malformed()
+        labels = request.field("labels", dict)
         connection.send(Message({"kind": "send"}))
-        self._paused = _Paused(connection, request, call, _data_of(connection.receive(), call))
+        data = _data_of(connection.receive(), call)
+        self._paused = _Paused(connection, WaitingCall(call=call, labels=labels, data=data))
 
     def resume(self, pooled: Pooled, *, may_pause: bool) -> None:
         """Let a paused script continue, if the run now has its values. Raises as ``answer`` does."""
         if self._paused is None:
             return
-        if answer := _answer_for(self._paused.call.name, pooled):
-            self._send(self._paused.connection, self._paused.request, answer)
+        name = self._paused.waiting.call.name
+        if answer := _answer_for(name, pooled):
+            self._send(self._paused.connection, name, answer)
             self._paused = None
         elif not may_pause:
             raise _no_values()
@@ -86,12 +84,8 @@ class Calls:
             self._paused.connection.close()
             self._paused = None
 
-    def _send(self, connection: Connection, request: Message, answer: Mapping[str, Any]) -> None:
-        name = request.field("name", str)
+    def _send(self, connection: Connection, name: str, answer: Mapping[str, Any]) -> None:
         self._answers[name] = answer
-        call = call_of(request.header.get("call"))
-        if call and call == call_of(answer.get("call")):  # the other sites have the same names, so no record has them
-            self._labels[name] = request.field("labels", dict)
         connection.send(Message(answer))
 
     def _check_ranks(self, name: str, checksum: object) -> None:

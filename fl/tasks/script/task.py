@@ -16,7 +16,7 @@ from fl.projects.script import ScriptCode
 from fl.tasks.base import Site
 from fl.tasks.data.survey import Survey
 from fl.tasks.script.command import LocatedScript
-from fl.tasks.script.pooled_calls import Progress
+from fl.tasks.script.pooled_calls import WaitingCall
 from fl.tasks.script.trainer import ScriptTrainer
 from fl.tasks.user_code.outline import Outline, of_source
 
@@ -84,14 +84,14 @@ class Script(LocatedScript):
         """Return the stated number of training examples, or the rows of a call of ``pooled`` without values."""
         trainer = ScriptTrainer(self)
         with trainer.request():
-            data = trainer.pooling_progress(site).data
-            if data is None:
+            waiting = trainer.waiting_call(site)
+            if waiting is None:
                 return Survey(rows=trainer.stated_count(site))
-        return Survey(rows=len(data.people_N), people=data.num_people)
+        return Survey(rows=len(waiting.data.people_N), people=waiting.data.num_people)
 
-    def pooling_progress(self, site: Site) -> Progress:
+    def waiting_call(self, site: Site) -> WaitingCall | None:
         """See ``Pooling``."""
-        return ScriptTrainer(self).pooling_progress(site)
+        return ScriptTrainer(self).waiting_call(site)
 
 
 def _bundle_directory() -> Path:

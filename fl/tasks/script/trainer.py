@@ -20,7 +20,7 @@ from fl.tasks.interface.trainer import Feature, Obstacle, Trainer, Work
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.script import command, evaluation, gpu, loaded_script, orders, states
 from fl.tasks.script.messages import Message, malformed
-from fl.tasks.script.pooled_calls import Progress
+from fl.tasks.script.pooled_calls import WaitingCall
 from fl.tasks.script.process import Description, ScriptProcess, StartAgainError, invalid_count
 
 TRAINED = ".fedfleet-trained"
@@ -71,10 +71,10 @@ class ScriptTrainer(Trainer):
         with self._script(site) as script:
             return script.description.examples
 
-    def pooling_progress(self, site: Site) -> Progress:
+    def waiting_call(self, site: Site) -> WaitingCall | None:
         """Run the script up to its first call of ``pooled`` without values, or else up to its loop."""
         with self._script(site, may_pause=True) as script:
-            return script.calls.progress
+            return script.calls.waiting
 
     def stated_classes(self, site: Site, training: TrainingConfig) -> int:
         with self._script(site) as script:

@@ -28,6 +28,7 @@ FIELDS = {
     operations.FetchBase: {"entry": "none"},
     operations.CompareModels: {"outline": "", "sender": "a"},
     operations.SendIdentical: {"sums": ()},
+    operations.SendCall: {"sums": ()},
     operations.TrainBaseline: {"settings": {"rounds": 1}, "through": 1, "schedule_rounds": 1},
     operations.CompareBaseline: {"rounds": 1},
     operations.RunQuery: {"query": RowCount().to_options()},
@@ -83,7 +84,7 @@ def test_an_unmasked_reply_is_a_refusal_or_the_same_for_other_records(tmp_path, 
     small, large = replies(tmp_path, operation, is_permitted=False)
     assert small == large
     rule = RULES[type(operation)]
-    if not isinstance(operation, operations.SendIdentical):  # it has no comparison to verify
+    if not isinstance(operation, operations.SendIdentical | operations.SendCall):  # it has no comparison to verify
         assert bool(small.failure) == bool(rule.releases), small.failure
     if rule.releases and not rule.needs_masks:
         assert "secagg.unmasked" in small.failure.reason

@@ -42,7 +42,7 @@ pytestmark = [pytest.mark.guarantee, pytest.mark.guarantee]
 
 TASK = Digits(network="linear")
 OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(it, type) and Operation in it.__bases__)
-OPERATIONS.remove("InitialStep")
+OPERATIONS.remove("Preparation")
 NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData", "Personalise", "Trial"}
 HAVE_A_PRIVATE_FORM = {"Train", "RunQuery", "Ping", "CheckData", "Personalise"}
 STATISTICS, QUERY, CHARGED = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
@@ -110,7 +110,7 @@ def answer(directory, request, model, restriction=""):
 
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
     baselines = set(operations.BASELINE_OPERATIONS)  # kinds of Personalise
-    steps = set(operations._INITIAL_STEPS)  # in tests/fl/workflows/test_initial_model.py
+    steps = set(operations._PREPARATIONS)  # in test_initial_model.py and test_pooling.py
     assert steps <= request_checks.RULES.keys()
     assert sorted(it.__name__ for it in request_checks.RULES.keys() - baselines - steps) == OPERATIONS
     assert {request_checks.RULES[it] for it in baselines} == {request_checks.RULES[operations.Personalise]}

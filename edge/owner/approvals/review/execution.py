@@ -28,9 +28,9 @@ _INITIAL_MODEL = (
 )
 _POOLED = (
     "Before the training, the site sends statistics of the arrays that the script passes to pooled: counts, sums, sums "
-    "of squares and histograms, and the columns' names if all sites have the same. They are queries, so the policy's "
-    "minimum counts apply, and the egress log lists them. The resulting means, quantiles and counts of all sites are "
-    "stored in the model. The site cannot verify that the script names each row's patient."
+    "of squares and histograms, and the names of columns and classes if all sites have the same. They are queries, so "
+    "the policy's minimum counts apply, and the egress log lists them. The resulting means, quantiles and counts of "
+    "all sites are stored in the model. The site cannot verify that the script names each row's patient."
 )
 
 

@@ -497,7 +497,7 @@ class PooledCall:
         return {"columns": columns, "classes": self._class_names()}
 
     def description(self) -> dict[str, Any]:
-        """Return what must be the same at all sites. Names may come from the records, so it has only their digest."""
+        """Return what must be the same at all sites, with a digest in place of the names."""
         arrays = []
         is_grouped = self.groups is not None
         for statistic in self._arrays:

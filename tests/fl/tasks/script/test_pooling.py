@@ -15,7 +15,7 @@ from fl.errors import ConfigError
 from fl.metrics.operating_point import OperatingPoint
 from fl.policy.owner_policy import OwnerPolicy
 from fl.projects.script import calls_pooled
-from fl.protocol.operations import CheckData, Initialise, RunQuery
+from fl.protocol.operations import CheckData, CompareCalls, Initialise, RunQuery, SendCall
 from fl.queries.pooled_values import PooledValues
 from fl.runfile import RunConfig
 from fl.tasks.script import command
@@ -92,6 +92,11 @@ def give(site, values):
     site.worker = dataclasses.replace(site.worker, task=site.worker.task.with_options({"pooled": values}))
 
 
+def described(site):
+    """Return the report with the call of a site that may send unmasked results."""
+    return site.succeed(SendCall(sums=tuple(site.succeed(CompareCalls()).report["digests"]))).report
+
+
 def calling(array):
     call = f'model["slopes"] += pooled("scale", mean_and_std={array}).mean'
     return script(before=f"from fedfleet_script import pooled; import pandas as pd; {call}")
@@ -119,9 +124,10 @@ def test_a_script_never_falls_back_on_its_own_values_or_uses_those_of_other_colu
 @pytest.mark.guarantee
 def test_a_check_has_no_names_and_the_owners_minimums_and_noise_apply(make_site, tmp_path):
     site = make_site(calling('pd.DataFrame(train[:, :3], columns=["a", "Kari", "c"]), groups=np.arange(40) % 4'))
-    report = site.succeed(CheckData()).report
-    assert "Kari" not in json.dumps(report)
-    query = RunQuery(query=PooledValues(call=call_of(report["pooled"]["call"])).to_options())
+    assert site.succeed(CheckData()).report["pooled"] is True
+    digests = site.succeed(CompareCalls()).report["digests"]
+    assert site.succeed(SendCall(sums=tuple(digests[:2]))).report == {"differs": "columns", "name": "scale"}
+    query = RunQuery(query=PooledValues(call=call_of(described(site)["call"])).to_options())
     release = site.succeed(query).release
     assert (release.request, release.rows) == ("query pooled values", 40)
 
@@ -132,9 +138,19 @@ def test_a_check_has_no_names_and_the_owners_minimums_and_noise_apply(make_site,
         ("data.min_cell = 1\nprivacy = { required = true, epsilon = 1.0 }", "privacy"),
     ]:
         (tmp_path / "policy.toml").write_text(f'version = 3\nsecagg.unmasked = "allow"\n{table}\n')
-        assert key in site.ask(query).failure.reason
+        for operation in (query, CompareCalls(), SendCall(sums=tuple(digests))):
+            assert key in site.ask(operation).failure.reason
         assert "pooled" not in site.ask(CheckData()).report
     assert OwnerPolicy.read(tmp_path).needs_noise
+
+
+@pytest.mark.guarantee
+def test_without_a_permission_a_site_neither_sends_a_digest_nor_confirms_a_right_guess(make_site):
+    site = make_site(calling('pd.DataFrame(train[:, :3], columns=["a", "Kari", "c"])'))
+    digests = tuple(site.succeed(CompareCalls()).report["digests"])
+    site.worker = dataclasses.replace(site.worker, policy=OwnerPolicy())
+    assert "secagg.unmasked" in site.ask(CompareCalls()).failure.reason
+    assert site.succeed(SendCall(sums=digests)).report == {"differs": "name", "name": ""}
 
 
 @pytest.mark.parametrize(
@@ -167,7 +183,7 @@ for epoch in rounds({"mean": mean}, examples=len(rows)):
 def test_ranks_wait_in_a_call_together_and_count_the_sites_rows_once(make_site):
     site = make_site(RANKS.replace("ROWS", "np.roll(rows, rank, 0)"), torchrun=True)
     with rank_processes.allowed(2):
-        query = PooledValues(call=call_of(site.succeed(CheckData()).report["pooled"]["call"]))
+        query = PooledValues(call=call_of(described(site)["call"]))
         numbers = site.succeed(RunQuery(query=query.to_options())).arrays[query.kind].astype(np.int64)
         mean = [it.mean for it in query.decode(numbers, {})["mean_and_std"].distributions.values()]
         give(site, {"scale": entry(table_of("north"), mean)})
