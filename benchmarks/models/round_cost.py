@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,7 @@ FLARE_SITES = 2
 MEMORY_TARGETS = {"ServerApp": 1.0, "task": 3.0}
 RTT_S = 0.03
 BITS_PER_S = 100e6
+THIN_TARGET = 0.33
 
 
 @dataclasses.dataclass
@@ -117,12 +118,7 @@ def slow_connection(quick: bool) -> Iterator[Row]:
     """A round of 50 MB with 100 Mbit/s and 30 ms for each site, against the time that its bytes need."""
     megabytes = 5 if quick else 50
     costs = {kind: Costs() for kind in KINDS}
-    port = free_port()
-    with contextlib.ExitStack() as stack:
-        relays = [stack.enter_context(relay(port, rtt_s=RTT_S, bits_per_s=BITS_PER_S)) for _ in range(SITES)]
-        addresses = (each.address for each in relays)
-        centre = stack.enter_context(deployment(port, f"{HOST}:{port}"))
-        centre.start_with_sites(SITES, lambda _: {"threads": 1, "gateways": [next(addresses)]})
+    with _distant_federation() as centre:
         for _ in range(TURNS):
             for kind in KINDS:
                 _measure(centre, costs[kind], kind, megabytes, rounds=2 if quick else 5)
@@ -132,6 +128,39 @@ def slow_connection(quick: bool) -> Iterator[Row]:
         if ratio < 1:
             raise RuntimeError("the rounds were faster than the connection, so the sites have bypassed their relays")
         yield Row(f"slow_connection_{kind}", ratio, f"×: {cost.round_s} s", "–", f"{limit_s:.1f} s", "–", True)
+
+
+def thin_round(quick: bool) -> Iterator[Row]:
+    """A secure round of 100 MB with thin transfers, with 100 Mbit/s and 30 ms for each site, against NVIDIA FLARE.
+
+    FLARE's rounds are unmasked, at as many sites with the same connections. Its quantisers with 8 and 4 bits need CUDA.
+    """
+    megabytes = 5 if quick else 100
+    thin = Costs()
+    with _distant_federation() as centre:
+        _measure(centre, thin, "thin", megabytes, rounds=2 if quick else 6)
+    limit_s = 2 * 2 * megabytes * MB / BITS_PER_S
+    unit = f"s: {thin.round_s}, with {thin.cpu_s} CPU-s"
+    yield Row("thin_round", thin.round_s.median, unit, "–", f"{limit_s:.1f} s", "–", True)
+    for quantisation in ("", "float16", "adaquant"):
+        flare_s = Sample(_on_flare(megabytes, 3, Watch(), SITES, (RTT_S, BITS_PER_S, quantisation)))
+        if not quantisation and flare_s.median < 4 * limit_s:
+            raise RuntimeError("FLARE's rounds were faster than the connection, so its sites have bypassed the relays")
+        ratio = thin.round_s.median / flare_s.median
+        target = "–" if quantisation else f"≤ {THIN_TARGET:g}"
+        is_met = bool(quantisation) or ratio <= THIN_TARGET
+        yield Row(f"thin_to_flare_{quantisation or 'default'}", ratio, "×", f"{flare_s} s", "–", target, is_met)
+
+
+@contextlib.contextmanager
+def _distant_federation() -> Iterator[Deployment]:
+    port = free_port()
+    with contextlib.ExitStack() as stack:
+        relays = [stack.enter_context(relay(port, rtt_s=RTT_S, bits_per_s=BITS_PER_S)) for _ in range(SITES)]
+        addresses = (each.address for each in relays)
+        centre = stack.enter_context(deployment(port, f"{HOST}:{port}"))
+        centre.start_with_sites(SITES, lambda _: {"threads": 1, "gateways": [next(addresses)]})
+        yield centre
 
 
 @contextlib.contextmanager
@@ -159,8 +188,8 @@ def _measure(
         "task": {"name": "blocks:Blocks", "megabytes": megabytes, "wait_s": wait_s},
         "round": {"min_online": sites},
     }
-    if kind == "secure":
-        config["secagg"] = {}
+    if kind != "plain":
+        config["secagg"] = {"profile": "thin"} if kind == "thin" else {}
     samples: dict[float, Counter[str]] = {}
 
     def sample(_: int) -> None:
@@ -188,16 +217,18 @@ def _cpu_s_by_part(centre: Deployment) -> Counter[str]:
     return used_s
 
 
-def _on_flare(megabytes: int, rounds: int, memory: Watch) -> list[float]:
-    """Return the seconds of each round."""
+def _on_flare(
+    megabytes: int, rounds: int, memory: Watch, sites: int = FLARE_SITES, connection: Sequence[object] = ()
+) -> list[float]:
+    """Return the seconds of each round. ``apps/flare/exchange.py`` describes ``connection``."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
-        arguments = (name, megabytes * MB, rounds, FLARE_SITES)
+        arguments = (name, megabytes * MB, rounds, sites, *connection)
         with flare.running("exchange.py", "job", *arguments, folder=Path(name)) as process:
             while process.poll() is None:
                 memory.look()
                 time.sleep(0.25)
         received_s = np.array([np.loadtxt(path) for path in Path(name).glob("site-*.times")])
-    if received_s.shape != (FLARE_SITES, rounds + 1):
+    if received_s.shape != (sites, rounds + 1):
         raise RuntimeError(f"FLARE's sites have received {received_s.shape} models")
     round_s = np.diff(received_s.max(axis=0))
     print(f"FLARE: {round_s.round(1)} s", file=sys.stderr, flush=True)

@@ -142,8 +142,8 @@ class Deployment:
         return subprocess.Popen(argv, stdout=subprocess.DEVNULL)
 
     def complete(self, config: dict[str, Any], on_sample: Callable[[int], None]) -> Path:
-        """Run a run file, and return its journal's directory. ``on_sample`` regularly gets the number of commits."""
-        journal = self._start_run(tomli_w.dumps({"secagg": False} | config))
+        """Follow a run as a user does, and return its journal. ``on_sample`` regularly gets the number of commits."""
+        command, journal = self._start_run(tomli_w.dumps({"secagg": False} | config))
 
         def has_ended() -> bool:
             lines = journal.read_bytes()
@@ -151,25 +151,33 @@ class Deployment:
             return b'"run_ended"' in lines
 
         self.wait(has_ended, "the run", LIST_S)
+        command.wait()
         return journal.parent
 
-    def _start_run(self, text: str) -> Path:
-        """Submit a run file, and return the file of its events."""
+    def _start_run(self, text: str, *options: str) -> tuple[subprocess.Popen[bytes], Path]:
+        """Submit a run file, and return the command's process and the file of the run's events."""
         earlier = set(self.home.runs.glob(f"*/{EVENTS}"))
         file = self.directory / "run.toml"
         file.write_text(text)
-        if self.submit(str(file), "--detach").wait():
-            raise RuntimeError("the centre refused the run")
-        self.wait(lambda: set(self.home.runs.glob(f"*/{EVENTS}")) != earlier, "the run's start", SAMPLE_S)
+        command = self.submit(str(file), *options)
+
+        def has_started() -> bool:
+            is_started = set(self.home.runs.glob(f"*/{EVENTS}")) != earlier
+            if command.poll() and not is_started:
+                raise RuntimeError("the centre refused the run")
+            return is_started
+
+        self.wait(has_started, "the run's start", SAMPLE_S)
         (journal,) = set(self.home.runs.glob(f"*/{EVENTS}")) - earlier
-        return journal
+        return command, journal
 
     def run(self, kind: str, sites: int, rounds: int, on_sample: Callable[[], None] = lambda: None) -> Rounds:
         """Run ``rounds`` rounds of the digits task, ``plain`` or ``secure``, each with a cohort of ``sites``.
 
         The centre's CPU time is sampled, and interpolated at the start of each round.
         """
-        journal = self._start_run(_run_file(kind, sites, rounds))
+        command, journal = self._start_run(_run_file(kind, sites, rounds), "--detach")
+        command.wait()
         samples: dict[float, Counter[str]] = {}
 
         def has_ended() -> bool:

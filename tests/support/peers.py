@@ -10,7 +10,7 @@ from pathlib import Path
 REQUIREMENTS = {
     "kserve": ("kserve==0.21.0",),
     "mlserver": ("--no-deps", *Path(__file__).with_name("mlserver.txt").read_text().splitlines()[2:]),
-    "flare": ("nvflare==2.9.0",),
+    "flare": ("nvflare==2.9.0", "bitsandbytes==0.51.0"),
     "simulators": ("flwr[simulation]==1.41.0", "pfl==0.6.0"),
     "opacus": ("opacus==1.6.0",),
     "keras": ("keras==3.16.0",),
