@@ -152,10 +152,12 @@ def test_a_failure_is_one_line_and_no_later_step_runs(capsys, argv, progress):
     assert output.err.count("\n") == 1
 
 
-def test_a_job_that_can_publish_has_one_permission_and_no_checkout():
+def test_a_job_that_can_publish_or_sign_has_no_other_permission_and_no_checkout():
     workflow = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())
     publishers = [job for job in workflow["jobs"].values() if "write" in job["permissions"].values()]
-    assert [job["permissions"] for job in publishers] == [{"packages": "write"}, {"contents": "write"}]
-    for job in publishers:
-        actions = [step["uses"].partition("@")[0] for step in job["steps"] if "uses" in step]
-        assert actions == ["actions/download-artifact"]
+    signs = {"id-token": "write", "attestations": "write"}
+    assert [job["permissions"] for job in publishers] == [{"packages": "write"}, signs, {"contents": "write"}]
+    actions = [{step["uses"].partition("@")[0] for step in job["steps"] if "uses" in step} for job in publishers]
+    downloads = {"actions/download-artifact"}
+    assert actions == [downloads, {"actions/attest", "actions/upload-artifact"}, downloads]
+    assert "sign" in workflow["jobs"]["announce"]["needs"]

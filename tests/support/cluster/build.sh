@@ -90,7 +90,7 @@ if [ "${1:-}" = docker ]; then
     exit
 fi
 if [ "${1:-}" = engines ]; then
-    install_packages buildah podman runc docker-registry busybox-static
+    install_packages buildah podman runc docker-registry skopeo busybox-static
     install_packages catatonit containernetworking-plugins iptables iproute2 debootstrap rsync systemd
     exit
 fi
