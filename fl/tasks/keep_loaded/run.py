@@ -223,6 +223,8 @@ class LoadedRun:
         else:
             if slot in self._per_request:
                 self._report(OWN_STATE, "cached data that depends on site.round or site.state")
+            if self._shared and not self._shared.is_unchanged():  # to watch the new values in caches too
+                self._shared.remember()
             snapshot = None
             if self._is_custom:
                 snapshot = _attempt(lambda: self._data_snapshot(value, is_evaluated=name == "evaluation"))
@@ -235,16 +237,16 @@ class LoadedRun:
                 effects=recorded,
                 snapshot=snapshot,
             )
-            if self._shared and not self._shared.is_unchanged():  # to watch the new values in caches too
-                self._shared.remember()
         return value
 
     def _data_snapshot(self, value: object, *, is_evaluated: bool) -> DataSnapshot:
         from fl.tasks.user_code.snapshots.first_state import DataSnapshot  # imports torch
 
+        if not self._shared:
+            return DataSnapshot(value, self.task, is_evaluated=is_evaluated)
         # A cache of augmented examples would make a simulation depend on which process has trained the site before.
-        task = self._shared.task if self._shared else self.task
-        return DataSnapshot(value, task, is_evaluated=is_evaluated, keeps_caches=not self._shared)
+        shared = self._shared.objects()
+        return DataSnapshot(value, self._shared.task, is_evaluated=is_evaluated, keeps_caches=False, shared=shared)
 
     def _reuse(self, data: _Data, site: Site) -> Any:
         for held_site in data.sites:

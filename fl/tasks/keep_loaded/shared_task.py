@@ -8,6 +8,7 @@ their data. So data is valid only while a new call of its reader would find the 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fl.tasks.base import Task
@@ -48,6 +49,13 @@ class SharedTask:
         except Exception:  # a task's objects may raise anything when they are inspected
             log.debug("cannot inspect the task's objects", exc_info=True)
             return False
+
+    def objects(self) -> Mapping[int, object]:
+        """Return the task's own objects by id, such as a cached dataset of which each site has a subset.
+
+        A new call of a reader would get these objects with all their changes, so a site need not hash them.
+        """
+        return self._snapshot.visited if self._snapshot else {}
 
     def remember(self) -> None:
         """Take the present values as those that the loaded data depends on."""

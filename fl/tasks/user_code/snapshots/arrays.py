@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import sys
 import zlib
 from typing import Any
 
@@ -23,10 +24,15 @@ def _stride(num_items: int, size: int) -> int:
     return next(step for step in itertools.count(num_items // size | 1) if step == 1 or math.gcd(step, num_items) == 1)
 
 
-def sampled_bytes(array: np.ndarray[Any, Any], size: int) -> bytes:
+def _sampled_bytes(array: np.ndarray[Any, Any], size: int) -> bytes:
     """Return about ``size`` evenly spaced items, without copying the others."""
     flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
     return flat[:: _stride(array.size, size)].tobytes()
+
+
+def is_frame(value: object) -> bool:
+    """Return whether a value is a data frame or a series of pandas, without importing that."""
+    return (pandas := sys.modules.get("pandas")) is not None and isinstance(value, pandas.DataFrame | pandas.Series)
 
 
 def version_of(tensor: torch.Tensor) -> int:
@@ -37,7 +43,7 @@ def version_of(tensor: torch.Tensor) -> int:
 def fingerprint(array: Any, size: int = parts.QUICK_ITEMS, *, with_version: bool = True) -> object:
     """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
     if isinstance(array, np.ndarray):
-        return array.shape, hash(sampled_bytes(array, size))
+        return array.shape, hash(_sampled_bytes(array, size))
     if not isinstance(array, torch.Tensor):
         return array.shape, hash(array.iloc[:: array.size // size | 1].to_csv())
     version = version_of(array) if with_version else 0
@@ -79,7 +85,7 @@ class Array(parts.Part):
             except (TypeError, RuntimeError):  # on a GPU, sparse, or of a type that NumPy lacks
                 return version, 0
         size = parts.THOROUGH_ITEMS if thorough else parts.QUICK_ITEMS
-        return version, zlib.crc32(sampled_bytes(array, size))
+        return version, zlib.crc32(_sampled_bytes(array, size))
 
     def has_changed(self, thorough: bool) -> bool:
         return self._token(thorough) != self._tokens[thorough]

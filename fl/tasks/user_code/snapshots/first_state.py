@@ -5,8 +5,10 @@ from __future__ import annotations
 import dataclasses
 import enum
 import functools
+import itertools
 import sys
 import types
+from collections import deque
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Any
 
@@ -42,12 +44,17 @@ def _is_setting(value: object) -> bool:
 
 
 class _Bounded(walk.Snapshot):
-    """A snapshot that is cheap enough for each request, copies no array and imports nothing."""
+    """A snapshot that is cheap enough for each request, copies no array and imports nothing.
+
+    Attributes:
+        visited: The objects that it has reached, by id.
+    """
 
     _max_parts = 2_000
     _max_items: int | None = MAX_ITEMS
 
     def __init__(self, root: object, name: str) -> None:
+        self.visited: dict[int, object] = {}
         self._loaders: list[Any] = []
         self._thorough_left = THOROUGH_ARRAYS
         super().__init__(root, name, copies_bytes=0)
@@ -58,10 +65,9 @@ class _Bounded(walk.Snapshot):
         return [part for part in self._parts if part.has_changed(thorough=True)]
 
     def _visit(self, name: str, value: Any) -> Children:
+        self.visited[id(value)] = value
         kind = type(value)
-        if issubclass(kind, np.ndarray | torch.Tensor) or (
-            kind.__module__.startswith("pandas") and "iloc" in dir(kind)
-        ):
+        if issubclass(kind, np.ndarray | torch.Tensor) or arrays.is_frame(value):
             self._visit_array(name, value)
             return ()
         if issubclass(kind, DataLoader):
@@ -217,25 +223,59 @@ class _Owned(_Bounded):
         return callable(value) or is_config or super()._is_holder(value)
 
 
-class DataSnapshot(_Owned):
+class _Examples(_Owned):
+    """Also watches all examples, unless they are among ``shared``: the objects that a new call would reuse."""
+
+    def __init__(self, data: object, task: Task, shared: Mapping[int, object]) -> None:
+        self._shared = shared
+        self._opaque: list[object] = []
+        self._later_items: list[object] = []
+        super().__init__(data, "data", task)
+        watched = self.visited.keys() - map(id, self._opaque)
+        examples = stored_examples.StoredExamples(
+            [*self._opaque, *self._later_items, *self._unvisited], watched, shared, self._has_own_attributes
+        )
+        self._parts.append(examples)
+        if examples.has_open_file:
+            self.iterator = "data"
+        self._later_items.clear()
+
+    def _visit(self, name: str, value: Any) -> Children:
+        if id(value) in self._shared:
+            return super()._visit(name, value)
+        if isinstance(value, list | tuple | dict | deque):
+            self._later_items += itertools.islice(walk.contents(value), MAX_ITEMS, None)
+        elif stored_examples.is_stored(value) or not (isinstance(value, set | bytearray) or self._is_holder(value)):
+            self._opaque.append(value)
+        return super()._visit(name, value)
+
+    def _has_own_attributes(self, value: object) -> bool:
+        return self._is_holder(value) and not isinstance(value, Task | Site)
+
+
+class DataSnapshot(_Examples):
     """The result of a reader.
 
     Attributes:
         has_carried_state: Whether something that looked like a cache has turned out to change.
     """
 
-    def __init__(self, data: object, task: Task, *, is_evaluated: bool, keeps_caches: bool = True) -> None:
-        self._stored: list[Any] = []
+    def __init__(
+        self,
+        data: object,
+        task: Task,
+        *,
+        is_evaluated: bool,
+        keeps_caches: bool = True,
+        shared: Mapping[int, object] | None = None,
+    ) -> None:
         self._own_caches: list[Any] = []
-        super().__init__(data, "data", task)
-        if any(stored_examples.is_image(value) and getattr(value, "tile", None) for value in self._stored):
-            self.iterator = "data"  # an image that is not decoded yet holds its open file
-        else:
-            self._parts.append(stored_examples.StoredExamples(self._stored))
+        shared = shared or {}
+        super().__init__(data, task, shared)
         self._keeps_caches = keeps_caches
         self.has_carried_state = False
-        self._take_again = functools.partial(_Owned, data, "data", task)
-        self._filled: _Owned | None = None
+        self._take_again = functools.partial(_Examples, data, task, shared)
+        self._filled: _Examples | None = None
         self._generators: list[parts.Part] = []
         for generator in seeds.find_generators([data]):
             if parts.is_generator(generator) and (is_evaluated or _has_fixed_seed(generator)):
@@ -244,11 +284,7 @@ class DataSnapshot(_Owned):
                 self._parts.append(parts.Watched("data", functools.partial(generator_states.comparable, generator)))
 
     def _visit(self, name: str, value: Any) -> Children:
-        if stored_examples.is_stored(value):
-            self._stored.append(value)
-        elif isinstance(value, list | tuple | dict) and len(value) > MAX_ITEMS:
-            self._stored += stored_examples.inside(value)
-        elif isinstance(value, walk.CACHE) and _is_made_by_reader(value.__wrapped__):
+        if isinstance(value, walk.CACHE) and _is_made_by_reader(value.__wrapped__):
             self._own_caches.append(value)
         return super()._visit(name, value)
 

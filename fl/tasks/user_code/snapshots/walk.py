@@ -81,6 +81,7 @@ class Snapshot:
             if id(value) not in seen:
                 seen[id(value)] = value
                 waiting.extend(child for child in self._visit(name, value) if type(child[1]) not in parts.SCALARS)
+        self._unvisited = [value for _, value in waiting if id(value) not in seen]
 
     def changed(self, *, thorough: bool = False, allow_new: bool = False) -> str | None:
         """Return the name of a variable whose value has changed, if there is one.
@@ -127,7 +128,7 @@ class Snapshot:
             self._parts.append(parts.Generator(name, value))
         elif isinstance(value, Iterator):
             self.iterator = self.iterator or name
-        children = [(name, child) for child in itertools.islice(_contents(value), self._max_items)]
+        children = [(name, child) for child in itertools.islice(contents(value), self._max_items)]
         if self._is_holder(value):
             children += [(name, type(value)), *self._visit_attributes(name, value)]
         return children
@@ -251,7 +252,7 @@ def _names_in(code: types.CodeType) -> tuple[frozenset[str], tuple[str, ...], tu
     return frozenset(names), tuple(dict.fromkeys(variables)), tuple(imports)
 
 
-def _contents(value: Any) -> Iterable[object]:
+def contents(value: Any) -> Iterable[object]:
     """The objects inside a container or behind a wrapper."""
     if isinstance(value, dict | types.MappingProxyType):
         return value.values()
