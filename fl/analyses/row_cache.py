@@ -16,9 +16,8 @@ from pathlib import Path
 from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows
 from fl.config import to_dict
-from fl.system.confinement.quotas import physical_memory_bytes
 from fl.system.current_task import task_process
-from fl.system.machine import cgroup
+from fl.system.machine import cgroup, memory
 from fl.tasks.base import Site
 
 log = logging.getLogger(__name__)
@@ -32,12 +31,8 @@ _MAX_CHECKED_FILES = 1000
 
 def bound_bytes() -> int:
     """Return the cache's limit for all sites together, of which a simulation has many in one process."""
-    sizes_bytes = [physical_memory_bytes()]
-    if container := cgroup.memory_limit():
-        sizes_bytes.append(container.max_bytes)
-    if memory_mib := task_process.current().memory_mib:
-        sizes_bytes.append(memory_mib * cgroup.MIB)
-    return max(MIN_BOUND_BYTES, int(MEMORY_FRACTION * min(sizes_bytes)))
+    limit_bytes = memory.limit_bytes(task_process.current().memory_mib)
+    return max(MIN_BOUND_BYTES, int(MEMORY_FRACTION * limit_bytes))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@ import functools
 import os
 import resource
 
-from fl.system.confinement.quotas import physical_memory_bytes, resident_bytes
-from fl.system.machine import cgroup
+from fl.system.confinement.quotas import resident_bytes
+from fl.system.machine.memory import free_bytes, limit_bytes
 from fl.system.machine.portable import cpu_count, glibc_function
 
 TRIM_BYTES = 16 << 20
@@ -73,7 +73,7 @@ class MemoryBound:
         if used_bytes > self._max_bytes:
             return True
         if used_bytes > self._checked_bytes + CHECKED_GROWTH_BYTES:
-            if _is_memory_short():
+            if free_bytes() < RESERVE_FRACTION * limit_bytes():
                 return True
             self._checked_bytes = used_bytes
         return False
@@ -81,18 +81,7 @@ class MemoryBound:
 
 def growth_limit_bytes() -> int:
     """Return by how much a simulation may grow and still keep its sites' data."""
-    total_bytes = physical_memory_bytes()
-    if container := cgroup.memory_limit():
-        total_bytes = min(total_bytes, container.max_bytes)
-    return int(GROWTH_FRACTION * total_bytes)
-
-
-def _is_memory_short() -> bool:
-    container = cgroup.memory_limit()
-    if container and container.free_bytes() < RESERVE_FRACTION * container.max_bytes:
-        return True
-    available_bytes = cgroup.read_counters(cgroup.MEMINFO).get("MemAvailable")
-    return available_bytes is not None and available_bytes < RESERVE_FRACTION * physical_memory_bytes()
+    return int(GROWTH_FRACTION * limit_bytes())
 
 
 def _used_bytes() -> int:

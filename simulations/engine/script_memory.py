@@ -8,19 +8,12 @@ import resource
 
 import psutil
 
-from fl.system.machine import cgroup
+from fl.system.machine.memory import free_bytes
 
 log = logging.getLogger(__name__)
 
 RESERVED_FRACTION = 0.25
 """So much of the memory that was free when the run began is left to the engine and to other programs."""
-
-
-def free_bytes() -> int:
-    """Return the memory that can still be allocated, within any limit of this process's container."""
-    available_bytes = int(psutil.virtual_memory().available)
-    limit = cgroup.memory_limit()
-    return min(available_bytes, limit.free_bytes()) if limit else available_bytes
 
 
 class MemoryBound:

@@ -38,7 +38,7 @@ from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cac
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol.activity import State
-from fl.system.confinement import quotas
+from fl.system.machine.memory import physical_bytes
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class DirectGrid(Grid):
         self._expiries: list[tuple[float, str]] = []
         self._unused_files: list[SharedFile] = []
         self._prefetched: SharedFile | None = None
-        self._polled_at, self._memory_bytes = time.monotonic(), quotas.physical_memory_bytes()
+        self._polled_at, self._memory_bytes = time.monotonic(), physical_bytes()
         self._connection = Connection(self.gateway.path, self._run_id, self._changed, self._on_connect, self._on_frame)
         self._connection.start()
 

@@ -18,11 +18,6 @@ MAX_DEPTH = 8
 """Limit of nested directories. With names of at most 255 bytes, every path then stays below ``PATH_MAX``."""
 
 
-def physical_memory_bytes() -> int:
-    """Return the size of this machine's memory."""
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-
-
 def resident_bytes(pid: int) -> int:
     """Return a process's resident memory; 0 if it has ended."""
     try:

@@ -37,7 +37,7 @@ def test_a_custom_analysis_may_modify_its_rows(tmp_path):
 
 def test_rows_beyond_the_bound_are_read_again_with_one_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(row_cache, "MIN_BOUND_BYTES", 0)
-    monkeypatch.setattr(row_cache, "physical_memory_bytes", lambda: 40_000)  # room for one site
+    monkeypatch.setattr(row_cache.memory, "physical_bytes", lambda: 40_000)  # room for one site
     cache, second = RowCache(), site_in(tmp_path, "b")
     for rows in (60, 62, 64):  # the rows of a changed table give up their room
         first = site_in(tmp_path, rows=rows)
@@ -52,7 +52,7 @@ def test_rows_beyond_the_bound_are_read_again_with_one_warning(tmp_path, monkeyp
 )
 def test_the_bound_is_a_quarter_of_the_lowest_limit(container_mib, owner_mib, expected_mib, monkeypatch):
     process = row_cache.task_process.TaskProcess(memory_mib=owner_mib)
-    monkeypatch.setattr(row_cache, "physical_memory_bytes", lambda: 16_000 * MIB)
+    monkeypatch.setattr(row_cache.memory, "physical_bytes", lambda: 16_000 * MIB)
     monkeypatch.setattr(
         row_cache.cgroup, "memory_limit", lambda: container_mib and MemoryLimit(Path(), container_mib * MIB)
     )

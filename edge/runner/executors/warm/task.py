@@ -22,7 +22,7 @@ from edge.runner.executors.warm.channel import Channel
 from edge.runner.executors.warm.imports import Imports
 from edge.runner.task import clientapp
 from fl.system.current_task import task_process, task_progress, task_times
-from fl.system.machine import cgroup, memory, random_state
+from fl.system.machine import memory, random_state
 from fl.system.text import counted
 from fl.tasks.runtime import work_directory
 from fl.worker import trial_slot
@@ -174,12 +174,7 @@ class Task:
 
     @functools.cached_property
     def _bound_mib(self) -> int:
-        sizes_mib = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // limits.MIB]
-        if container := cgroup.memory_limit():
-            sizes_mib.append(container.max_bytes // limits.MIB)
-        if self._limits.memory_mib:
-            sizes_mib.append(self._limits.memory_mib)
-        return int(min(sizes_mib) * DEFAULT_MEMORY_FRACTION)
+        return int(memory.limit_bytes(self._limits.memory_mib) // limits.MIB * DEFAULT_MEMORY_FRACTION)
 
     def _is_too_large(self) -> bool:
         return limits.resident_mib(os.getpid()) - self._first_mib > self._bound_mib

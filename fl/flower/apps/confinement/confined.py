@@ -32,6 +32,7 @@ from fl.journal.app_run import BUNDLE, FILES, RETAINED_FILES
 from fl.system.confinement import centre_confinement, quotas
 from fl.system.confinement.confined_memory import ContainerGuard
 from fl.system.files.file_errors import reading, writing
+from fl.system.machine.memory import physical_bytes
 from fl.workflows.confined import load_cpu_limit, load_grants
 
 CHANNELS = 32
@@ -57,7 +58,7 @@ class Limits:
         log_bytes: Its standard output and error since it started; the rest is dropped.
     """
 
-    memory_bytes: int = dataclasses.field(default_factory=lambda: quotas.physical_memory_bytes() // 2)
+    memory_bytes: int = dataclasses.field(default_factory=lambda: physical_bytes() // 2)
     disk_bytes: int = 10 * 1024**3
     files: int = 20_000
     log_bytes: int = 64 * 1024**2
