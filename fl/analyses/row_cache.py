@@ -13,6 +13,7 @@ import itertools
 import logging
 from pathlib import Path
 
+from fl.analyses import row_files
 from fl.analyses.base import Analysis
 from fl.analyses.rows import Rows
 from fl.config import to_dict
@@ -24,6 +25,12 @@ log = logging.getLogger(__name__)
 
 MEMORY_FRACTION = 0.25
 MIN_BOUND_BYTES = 256 * cgroup.MIB
+
+MAPPED_BOUND_FACTOR = 1.5
+"""The bins and scores of rows in files stay in memory, and may take the cache to this multiple of its bound."""
+
+MAX_MAPPED_FILES = 128
+"""Each holds a file descriptor."""
 
 _MAX_CHECKED_FILES = 1000
 """A directory with more entries is not checked for changes, so its table is read for each sum."""
@@ -39,6 +46,8 @@ def bound_bytes() -> int:
 class _Entry:
     version: str
     rows: Rows
+    size_bytes: int
+    is_mapped: bool = False
 
 
 class RowCache:
@@ -64,24 +73,30 @@ class RowCache:
         key = site.id, repr(to_dict(analysis))
         version = _rows_version(analysis, site)
         if key in self._entries and self._entries[key].version != version:
-            self._size_bytes -= _size_bytes(self._entries.pop(key).rows)
+            self._size_bytes -= self._entries.pop(key).size_bytes
         is_built_in = type(analysis).__module__.startswith("fl.analyses.")
         if key not in self._entries:
             rows = analysis.read(site)
-            if not (version and self._reserve(_size_bytes(rows))):
+            entry = self._admit(version, rows, is_built_in=is_built_in) if version else None
+            if entry is None:
                 return rows
-            self._entries[key] = _Entry(version, rows if is_built_in else copy.deepcopy(rows))
-            for values_N in self._entries[key].rows.values.values():
+            for values_N in entry.rows.values.values():
                 values_N.flags.writeable = False
+            self._entries[key] = entry
+            self._size_bytes += entry.size_bytes
         rows = self._entries[key].rows
         return rows if is_built_in else copy.deepcopy(rows)
 
-    def _reserve(self, size_bytes: int) -> bool:
-        """Count rows towards the bound if they fit, or else warn once in a fit."""
-        total_bytes = self._size_bytes + size_bytes
+    def _admit(self, version: str, rows: Rows, *, is_built_in: bool) -> _Entry | None:
+        """Return an entry in memory or in a file. If there is room for neither, warn once in a fit."""
+        total_bytes = self._size_bytes + _size_bytes(rows)
         if total_bytes <= MIN_BOUND_BYTES or total_bytes <= bound_bytes():
-            self._size_bytes = total_bytes
-            return True
+            return _Entry(version, rows if is_built_in else copy.deepcopy(rows), _size_bytes(rows))
+        memo_bytes = _size_bytes(rows) - sum(values_N.nbytes for values_N in rows.values.values())
+        has_room = self._size_bytes + memo_bytes <= MAPPED_BOUND_FACTOR * bound_bytes()
+        num_files = sum(entry.is_mapped for entry in self._entries.values())
+        if has_room and num_files < MAX_MAPPED_FILES and (mapped := row_files.mapped(rows)) is not None:
+            return _Entry(version, mapped, memo_bytes, is_mapped=True)
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -89,7 +104,7 @@ class RowCache:
                 "sum; use fewer columns, or provide more memory",
                 bound_bytes() // cgroup.MIB,
             )
-        return False
+        return None
 
 
 ROWS = RowCache()

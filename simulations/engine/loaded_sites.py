@@ -14,6 +14,8 @@ from collections.abc import Callable, Hashable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from fl.analyses import row_files
+from fl.data.tables import parse_cache
 from fl.projects.script import is_script
 from fl.protocol.operations import computes
 from fl.queries.evaluation import SelfEvaluating
@@ -35,6 +37,9 @@ T = TypeVar("T")
 MAX_SITES = 1000
 """Only so many sites keep their data. In a larger population, a site is rarely asked again."""
 
+LAST_PARSED_ROUND = 2
+"""Parsed tables are kept until this round, in which a secure run first evaluates. By then each reader has run."""
+
 
 class LoadedSites:
     """The data that one run's sites have loaded in this process. Use ``of``."""
@@ -47,6 +52,7 @@ class LoadedSites:
         self._roots: dict[str, Path | None] = {}
         self._files: dict[Path, WatchedFiles] = {}
         self._used: dict[str, LoadedRun | None] = {}
+        self._parsed: parse_cache.Entries | None = {}
         self._bound = MemoryBound()
         self._is_full = False
 
@@ -63,9 +69,19 @@ class LoadedSites:
     @contextlib.contextmanager
     def serving(self, task: Task, job: SimulatedJob) -> Iterator[None]:
         """Let the block, which answers a job, use and keep the site's data."""
-        is_analysis = isinstance(_own_task(task), SelfEvaluating)  # which caches its rows itself
-        if is_analysis or not computes(job.request):
+        if not computes(job.request):
             yield
+            return
+        if job.request.round > LAST_PARSED_ROUND:
+            self._parsed = None
+        with parse_cache.using(self._parsed), row_files.allowed(), self._keeping_datasets(task, job):
+            yield
+
+    @contextlib.contextmanager
+    def _keeping_datasets(self, task: Task, job: SimulatedJob) -> Iterator[None]:
+        if isinstance(_own_task(task), SelfEvaluating):  # an analysis caches its rows itself
+            yield
+            self._enforce_bound()
             return
         self._renew_if_stale(task, is_trial=job.is_trial)
         run = _Members(task.inner, self._run_of) if isinstance(task, PooledTask) else self._run_of(job.site)
@@ -82,6 +98,10 @@ class LoadedSites:
 
     def clear(self) -> None:
         """Drop the data of all sites."""
+        self._parsed = None
+        self._clear_datasets()
+
+    def _clear_datasets(self) -> None:
         self._runs.clear()
         self._roots.clear()
         self._files.clear()
@@ -94,7 +114,7 @@ class LoadedSites:
         if task is not self._task or (is_custom and (is_fork or is_trial != self._is_trial)):
             if is_fork:
                 _inherited.append(dict(self._runs))
-            self.clear()
+            self._clear_datasets()
         if is_fork:
             self._pid = os.getpid()
             self._bound.share_with_other_forks()
@@ -131,6 +151,9 @@ class LoadedSites:
                 self.forget(other)
 
     def _enforce_bound(self) -> None:
+        if self._parsed and self._bound.is_exceeded():  # datasets save more time
+            self._parsed.clear()
+            self._parsed = None
         for site, run in reversed(self._used.items()):
             if run is None:
                 continue

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fl.arrays import F64
-from fl.data.tables import header, notation, ragged_rows
+from fl.data.tables import header, notation, parse_cache, ragged_rows
 from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip, open_bytes, scan
 from fl.data.tables.encodings import UNDECODABLE
 from fl.data.tables.rules import ReaderArguments
@@ -40,6 +41,31 @@ def read(path: Path, request: ReaderArguments) -> Table:
     numbers = [name for name in request.numbers if request.parses_as_number(name)]
     # In a comma-separated file, a decimal comma can occur only inside quotes.
     usual: notation.Mark | None = "." if form.separator == "," else None
+    options = repr((places, numbers, request.separator, request.decimal, decoding, request.header, request.is_lenient))
+    parse_columns = functools.partial(_parse_columns, path, form, places, numbers, request, usual)
+    table, mark, comments = parse_cache.parsed(path, options, parse_columns)
+    description = [SEPARATORS.get(form.separator, repr(form.separator))]
+    if mark:
+        description.append(MARKS[mark])
+    description.append("utf-8 with BOM" if decoding.encoding == "utf-8-sig" else decoding.encoding)
+    if not form.has_header:
+        description.append("no header row")
+    if not decoding.is_valid:
+        table = {name: _without_undecodable(values) for name, values in table.items()}
+    skipped = {"title row": form.title_rows, "comment line": comments}
+    left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in skipped.items() if number]
+    return Table.of(path, dict(table), request, description, left_out=left_out, usual=usual)
+
+
+def _parse_columns(
+    path: Path,
+    form: CsvFormat,
+    places: dict[str, int],
+    numbers: Sequence[str],
+    request: ReaderArguments,
+    usual: notation.Mark | None,
+) -> tuple[dict[str, Any], notation.Mark | None, int]:
+    """Return the columns, the decimal separator if ``pyarrow`` has parsed the numbers, and the number of comments."""
     mark, kind = _plain_numbers(form, [places[name] for name in numbers], request.decimal, usual)
     parser = _Parser(path, form, places, is_lenient=request.is_lenient)
     kinds = dict.fromkeys(numbers, kind) if kind else {}
@@ -49,18 +75,8 @@ def read(path: Path, request: ReaderArguments) -> Table:
     plain_numbers = (integer_kinds and parser.parse(kinds | integer_kinds, mark)) or (
         kinds and parser.parse(kinds, mark)
     )
-    description = [SEPARATORS.get(form.separator, repr(form.separator))]
-    if plain_numbers and mark:
-        description.append(MARKS[mark])
-    description.append("utf-8 with BOM" if decoding.encoding == "utf-8-sig" else decoding.encoding)
-    if not form.has_header:
-        description.append("no header row")
-    table = plain_numbers or parser.parse({})
-    if not decoding.is_valid:
-        table = {name: _without_undecodable(values) for name, values in table.items()}
-    skipped = {"title row": form.title_rows, "comment line": parser.comments}
-    left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in skipped.items() if number]
-    return Table.of(path, table, request, description, left_out=left_out, usual=usual)
+    columns = plain_numbers or parser.parse({})
+    return columns, mark if plain_numbers else None, parser.comments
 
 
 def _without_undecodable(values: Any) -> Any:

@@ -70,7 +70,7 @@ def _find_at_ends(columns: Sequence[F64]) -> int | None:
         for row in {0, size - 3, size - 2, size - 1} if size > 2 else ():
             others = values_N[:row] if row else values_N[1:]
             total = abs(values_N[row])
-            if not total > np.nan_to_num(np.abs(others[:1000])).max(initial=0):  # rules out nearly all clean columns
+            if not total > np.fmax.reduce(np.abs(others[:1000]), initial=0):  # rules out nearly all clean columns
                 continue
             terms = np.count_nonzero(np.nan_to_num(others))
             if terms > 1 and _is_sum(values_N[row], np.nansum(others)):

@@ -1,8 +1,9 @@
+import tempfile
 from pathlib import Path
 
 import pytest
 
-from fl.analyses import row_cache
+from fl.analyses import row_cache, row_files
 from fl.analyses.row_cache import RowCache
 from fl.analyses.table_one import TableOne
 from fl.data.tables import holdout_rows
@@ -68,3 +69,24 @@ def test_each_data_check_of_an_analysis_opens_the_table_once(tmp_path, monkeypat
     assert len(opened) == 1
     write(hospital.data, age=["old"])
     assert hospital.ask(CheckData()).report["refused"]
+
+
+def test_a_simulation_keeps_rows_beyond_the_bound_in_a_file(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(row_cache, "bound_bytes", lambda: 10_000)  # room for one site
+    monkeypatch.setattr(row_cache, "MIN_BOUND_BYTES", 0)
+    cache = RowCache()
+    first, second, third = (site_in(tmp_path, name, rows=80) for name in "abc")
+    with row_files.allowed():
+        cache.read("one", TABLE, first)
+        rows = cache.read("one", TABLE, second)
+        assert cache.read("one", TABLE, second) is rows
+        assert rows.digest() == TABLE.read(second).digest()
+        assert not rows["age"].flags.owndata
+        assert not caplog.text
+        assert cache.read("one", TABLE, third) is not cache.read("one", TABLE, third)
+
+
+def test_rows_are_read_again_if_their_file_cannot_be_written(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    with row_files.allowed():
+        assert row_files.mapped(TABLE.read(site_in(tmp_path))) is None

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import fl
+from fl.data.tables import text
 from fl.tasks.builtin.tabular_data import TabularData
 from simulations.engine import memory
 
@@ -255,6 +256,41 @@ def test_a_table_with_pooled_scaling_is_not_read_in_later_rounds(tmp_path, monke
     afresh, afresh_reads = simulate(4, AFRESH)
     assert kept == afresh
     assert short_reads == long_reads < afresh_reads
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"task": {"name": "tabular", "target": "label", "classes": ["0", "1"]}, "run": {"rounds": 3}},
+        {"task": {"name": "glm", "target": "label"}},
+    ],
+    ids=["tabular", "glm"],
+)
+def test_each_table_is_parsed_once_and_the_result_is_the_same(tmp_path, monkeypatch, tables):
+    generator = np.random.default_rng(0)
+    for site in SITES:
+        (folder := tmp_path / "sites" / site).mkdir(parents=True)
+        table = np.column_stack([generator.normal(50, 10, (200, 2)), generator.integers(2, size=200)])
+        np.savetxt(folder / "rows.csv", table, "%g", ",", header="x,y,label", comments="")
+    parsed = []
+    parse = text._parse_columns
+    monkeypatch.setattr(text, "_parse_columns", lambda path, *more: parsed.append(path) or parse(path, *more))
+    tables = tables | {"task": tables["task"] | {"columns": ["x", "y"]}, "secagg": {}}
+
+    def simulate(out, overrides):
+        fl.simulate(tables, tmp_path / out, data=tmp_path / "sites", overrides=overrides)
+        return max((tmp_path / out).glob("rounds/*/model.safetensors")).read_bytes()
+
+    kept = simulate("kept", {})
+    assert len(parsed) == len(SITES)
+    assert kept == simulate("afresh", AFRESH)
+    assert len(parsed) >= 3 * len(SITES)
+
+
+def test_the_engines_trial_and_the_run_share_the_vectorised_examples(notebook):
+    notebook.simulate({"engine.mode": "vectorised"})
+    # For the check for identical data, for the sequential comparison, and twice to see that a read can be repeated.
+    assert notebook.reads["c", "training"] == 4
 
 
 CHANGING = """
