@@ -48,6 +48,9 @@ SLOW_GROUP_S = 0.2
 MARGIN = 0.9
 """A mode must take less than this fraction of the best time so far to win, because short timings are noisy."""
 
+RETIMED_GROUPS = 50
+"""Timing compiled code again trains twelve groups, which a run with fewer groups than this cannot win back."""
+
 SAMPLE_S = 2.0
 """Time budget for one measurement."""
 
@@ -133,7 +136,7 @@ def choose(
     if choice.plan.workers > 1 and (obstacle := fork_obstacle()):  # the trial may have started a library's threads
         plan = dataclasses.replace(choice.plan, workers=1)
         choice = dataclasses.replace(choice, plan=plan, why=obstacle, is_fallback=True)
-    executors.release_memory()
+    executors.release_memory(choice.plan)
     executor = executors.executor(choice.plan)
     figures = ", ".join(f"{name} {1e3 * seconds:.3g}" for name, seconds in choice.seconds.items())
     level = logging.WARNING if choice.is_fallback else logging.INFO
@@ -345,7 +348,8 @@ class _Trial:
         try:
             compiled_s, _ = self._time_at_width(width, True, sequential_s)
             self._notes.append(f"compiling took {time.perf_counter() - started:.2g} s")
-            for _ in range(2):  # alternate, so that background load affects both alike
+            is_long_run = self._remaining > RETIMED_GROUPS * min(width, len(self._jobs))
+            for _ in range(2 if is_long_run else 0):  # alternate, so that background load affects both alike
                 seconds = min(seconds, self._time_at_width(plan.width, False, sequential_s)[0])
                 compiled_s = min(compiled_s, self._time_at_width(width, True, sequential_s)[0])
         except TaskError as err:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from fl.tasks.user_code.snapshots.walk import Snapshot
     from simulations.engine.vectorised.executor import Vectorised
+    from simulations.engine.vectorised.lanes import ExampleCache
     from simulations.engine.vectorised.program import Program
 
 MAX_WIDTH = 64
@@ -81,6 +82,7 @@ class ExecutorFactory:
         self.sequential, self.threads = sequential, 1
         self._vectorised: dict[tuple[int, bool], Vectorised] = {}
         self._programs: dict[bool, Program] = {}
+        self._examples: dict[bool, ExampleCache] = {}
         suppress_unused_gpus_warning()  # the simulator starts a worker for each GPU if that is faster
 
     def executor(self, plan: Plan) -> Executor:
@@ -142,15 +144,21 @@ class ExecutorFactory:
                 if is_compiled and program.can_compile:
                     program.compile()
                 self._programs[is_compiled] = program
-            executor = Vectorised(self.task, self.training, program, self.sequential, width=width)
+            shared = self._examples.get(program.is_channels_last)
+            executor = Vectorised(self.task, self.training, program, self.sequential, width=width, examples=shared)
+            self._examples[program.is_channels_last] = executor.examples
             self._vectorised[width, is_compiled] = executor
         executor.threads = self.threads
         return executor
 
-    def release_memory(self) -> None:
-        """Release the memory that trials used, but keep compiled code."""
+    def release_memory(self, plan: Plan) -> None:
+        """Release the memory that trials used, but keep compiled code and the examples that the plan needs."""
+        program = self._programs.get(plan.is_compiled) if plan.is_vectorised else None
+        for is_channels_last, examples in self._examples.items():
+            if program is None or program.is_channels_last != is_channels_last:
+                examples.clear()
         for executor in self._vectorised.values():
-            executor.close()
+            executor.release_buffers()
         trim_heap()
 
     def max_width(self, *, is_native: bool = False) -> int:

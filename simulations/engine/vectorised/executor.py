@@ -77,24 +77,33 @@ class Vectorised:
         trained_by: The program that computes the gradients.
         sequential: The sequential executor.
         width: Maximum number of sites per group.
+        examples: The cache of another executor of the task, if its program stores images in the same way.
 
     Attributes:
         width: Maximum number of sites per group; halved whenever memory runs out.
         program: The program that computes the gradients.
         threads: Number of threads for native kernels. It does not affect the result.
+        examples: The sites' training sets.
         problem: The reason why some sites fell back to sequential training, if any did.
         is_on_trial: Whether the caller reports ``problem``, so that it is not logged here.
         skipped_task_code: Whether the latest group of sites was trained without calling any of the task's code.
     """
 
     def __init__(
-        self, task: Task, training: TrainingConfig, trained_by: Program, sequential: Executor, *, width: int
+        self,
+        task: Task,
+        training: TrainingConfig,
+        trained_by: Program,
+        sequential: Executor,
+        *,
+        width: int,
+        examples: ExampleCache | None = None,
     ) -> None:
         self._task, self._training, self._sequential = task, training, sequential
         self._device = choose(training.device)
         self.program, self.width = trained_by, width
         self._precision = precision_of(training)
-        self._example_cache = ExampleCache(
+        self.examples = examples or ExampleCache(
             task,
             self._device,
             is_channels_last=trained_by.is_channels_last,
@@ -150,8 +159,12 @@ class Vectorised:
 
     def close(self) -> None:
         """Release the cached buffers and examples, and stop the helper threads."""
+        self.examples.clear()
+        self.release_buffers()
+
+    def release_buffers(self) -> None:
+        """As ``close``, but keep the examples."""
         self._buffers.clear()
-        self._example_cache.clear()
         if self._thread_pool:
             self._thread_pool.shutdown()
             self._thread_pool = None
@@ -175,7 +188,7 @@ class Vectorised:
         """Train a group of sites, and return their replies."""
         if self._is_abandoned:
             return _copied(self._sequential.execute(jobs, model))
-        is_cached = all(job.site in self._example_cache for job in jobs)
+        is_cached = all(job.site in self.examples for job in jobs)
         with contextlib.nullcontext() if is_cached else preserve_global_state():
             found = [self._examples(job) for job in jobs]
         first = next((job_examples for job_examples in found if job_examples is not None), None)
@@ -201,7 +214,7 @@ class Vectorised:
     def _examples(self, job: SimulatedJob) -> lanes.Examples | None:
         """Return a site's examples, or ``None`` if they cannot be loaded; the sequential fallback reports why."""
         try:
-            return self._example_cache.get(job.site, job.request.seed, round_number=job.request.round)
+            return self.examples.get(job.site, job.request.seed, round_number=job.request.round)
         except torch.OutOfMemoryError:
             raise
         except UnsupportedError as err:

@@ -192,7 +192,7 @@ def _are_equal(one: Any, other: Any) -> bool:
     if unsupported(other):
         return False
     pairs = zip(one.tensors, other.tensors, strict=True)
-    return all(torch.equal(first.nan_to_num(), second.nan_to_num()) for first, second in pairs)
+    return all(first.equal(second) or first.nan_to_num().equal(second.nan_to_num()) for first, second in pairs)
 
 
 class Lanes:
