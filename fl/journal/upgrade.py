@@ -6,10 +6,12 @@ Everything here therefore runs on reading, after that digest has been checked.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import datetime
 import os
 import re
+import struct
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -192,6 +194,13 @@ def refuses_ambiguous_values(release: str) -> bool:
 def fit_control(stored: dict[str, Any]) -> dict[str, Any]:
     """Complete the settings of an interrupted fit. Up to 0.5.0, only ``task.robust`` selected robust errors."""
     return {"checks_dependence": False} | stored
+
+
+def sum_vector(stored: dict[str, str] | list[int]) -> dict[str, str]:
+    """Return the vector in a file of an interrupted workflow's sums. Up to 0.5.0 it was a list."""
+    if isinstance(stored, dict):
+        return stored
+    return {"dtype": "<i8", "base64": base64.b64encode(struct.pack(f"<{len(stored)}q", *stored)).decode()}
 
 
 def site_state_directory(current: Path) -> Path:

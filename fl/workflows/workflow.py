@@ -8,6 +8,7 @@ so only the server's user can read its file, and the engine deletes the files on
 from __future__ import annotations
 
 import abc
+import base64
 import contextlib
 import dataclasses
 import hashlib
@@ -20,9 +21,9 @@ import numpy as np
 
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.aggregation.exchange import Window
-from fl.arrays import Arrays
+from fl.arrays import I64, Arrays
 from fl.errors import RunError, TooFewSitesError
-from fl.journal import events, spool
+from fl.journal import events, spool, upgrade
 from fl.journal.spool import SUMS
 from fl.queries import Query
 from fl.system.files import write_atomic
@@ -160,7 +161,7 @@ class Runner:
                 except spool.UnusableError as err:
                     raise RunError(f"the tensors of sum {number} cannot be sent: {err.message}") from err
             total = self._aggregator.sum(step.query, sites, model, excluded)
-        fields = dataclasses.asdict(total) | {"receipt": total.receipt.hex()}
+        fields = dataclasses.asdict(total) | {"receipt": total.receipt.hex(), "vector_P": _packed(total.vector_P)}
         data = json.dumps(fields, default=np.ndarray.tolist).encode()
         write_atomic(self._path(number), data, mode=0o600)
         self._journal.append(
@@ -184,7 +185,7 @@ class Runner:
             return None
         fields = json.loads(data)
         return Sum(
-            vector_P=np.array(fields["vector_P"], np.int64),
+            vector_P=_unpacked(upgrade.sum_vector(fields["vector_P"])),
             survivors=event.survivors,
             excluded=fields["excluded"],
             per_site={site: np.array(numbers, np.int64) for site, numbers in fields["per_site"].items()},
@@ -195,3 +196,14 @@ class Runner:
 
     def _path(self, number: int) -> Path:
         return self._journal.directory / SUMS / f"{self.name}-{number}.json"
+
+
+def _packed(vector_P: I64) -> dict[str, str]:
+    """Return the bytes in Base64, because a JSON list of histograms takes a tenth of the time of their masked sum."""
+    narrow_P = vector_P.astype("<i4")
+    stored_P = narrow_P if np.array_equal(narrow_P, vector_P) else vector_P.astype("<i8")
+    return {"dtype": stored_P.dtype.str, "base64": base64.b64encode(stored_P.tobytes()).decode()}
+
+
+def _unpacked(stored: Mapping[str, str]) -> I64:
+    return np.frombuffer(base64.b64decode(stored["base64"]), stored["dtype"]).astype(np.int64)

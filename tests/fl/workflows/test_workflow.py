@@ -123,6 +123,15 @@ def test_a_workflow_killed_after_any_sum_asks_only_for_the_remaining_ones(tmp_pa
     assert len(federation.queries()) == STEPS - step
 
 
+def test_a_sum_that_was_stored_as_a_list_is_not_asked_again(tmp_path, monkeypatch):
+    federation = Federation(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr("fl.workflows.workflow._packed", np.ndarray.tolist)
+        kill_after_sum(2, federation.bisect)
+    assert federation.bisect() == {"low": federation.joined.age.median() // 16 * 16}
+    assert len(federation.queries()) == STEPS - 2
+
+
 def test_a_damaged_sum_and_all_later_ones_are_asked_again(tmp_path):
     federation = Federation(tmp_path)
     expected, queries = federation.bisect(), federation.queries()
