@@ -512,10 +512,10 @@ def create_keys(
     """Create the server's and sites' credentials if the run uses secure aggregation."""
     if not config.secagg:
         return None, {}
-    from simulations.engine.secure import secure_federation  # imports cryptography, which other runs do not need
+    from simulations.engine import secure  # imports cryptography, which other runs do not need
 
-    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-    return secure_federation(directory, list(names), has_public_rounding=True)
+    directory = Path(stack.enter_context(secure.key_directory(len(names))))
+    return secure.secure_federation(directory, list(names), has_public_rounding=True)
 
 
 def _without_deadlines(config: RunConfig) -> RunConfig:

@@ -7,6 +7,7 @@ received different configurations therefore cannot unmask anything together.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 from typing import Annotated, Literal
 
@@ -182,6 +183,7 @@ class RoundConfig:
         return json.dumps(to_dict(self), sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
 
 
+@functools.lru_cache(maxsize=2)  # a site decodes it in each stage, and simulated sites share a process
 def decode_config(data: bytes) -> RoundConfig:
     """Parse a configuration from its canonical bytes.
 

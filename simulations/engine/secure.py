@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import multiprocessing
+import os
+import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
@@ -33,6 +36,18 @@ from simulations.engine.work import Executor, Model, ReplyWithState, SimulatedJo
 DAY_S = 86_400
 MIN_SITES_TO_FORK = 64
 """Number of sites from which a stage takes longer than starting worker processes."""
+
+SHARED_MEMORY = "/dev/shm"  # noqa: S108
+MAX_SITES_IN_MEMORY = 100
+MIN_SHARED_BYTES = 1 << 30
+"""Room for the receipts of that many sites."""
+
+
+def key_directory(num_sites: int) -> tempfile.TemporaryDirectory[str]:
+    """Create a directory for ``secure_federation``, in memory if possible, because each stage syncs a site's ledger."""
+    is_usable = num_sites <= MAX_SITES_IN_MEMORY and os.access(SHARED_MEMORY, os.W_OK)
+    has_room = is_usable and shutil.disk_usage(SHARED_MEMORY).free >= MIN_SHARED_BYTES
+    return tempfile.TemporaryDirectory(dir=SHARED_MEMORY if has_room else None)
 
 
 def secure_federation(
@@ -88,7 +103,7 @@ class SecureExecutor:
         executor = self._sequential
         if jobs and model and asks_for_update(jobs[0].request):
             executor = self._chosen = self._chosen or self._choose(jobs, model)
-        if executor is self._sequential:
+        if isinstance(executor, Sequential):  # which runs each job once, in this process
             yield from executor.execute(jobs, model)
             return
         for start in range(0, len(jobs), executor.chunk):
