@@ -68,15 +68,18 @@ class Reals(Field):
         values_V = np.asarray(values, np.float64).reshape(self.count)
         if not (np.abs(values_V) < 2.0 ** (BITS * REAL_DIGITS - FRACTION_BITS)).all():
             raise OverflowError
-        # Scaling by a power of two, floor and fmod are all exact.
+        # Scaling by a power of two, floor and subtracting a number's leading bits are all exact.
         units_V = np.rint(np.ldexp(np.abs(values_V), FRACTION_BITS))
-        digits_VD = np.fmod(np.floor(np.ldexp(units_V[:, None], -BITS * np.arange(REAL_DIGITS))), 1 << BITS)
-        digits_P: I64 = (np.sign(values_V)[:, None] * digits_VD).astype(np.int64).ravel()
+        leading_DV = np.floor(units_V * 2.0 ** (-BITS * np.arange(REAL_DIGITS + 1))[:, None])
+        digits_DV = leading_DV[:-1] - leading_DV[1:] * (1 << BITS)
+        digits_P: I64 = (np.sign(values_V) * digits_DV).astype(np.int64).T.ravel()
         return digits_P
 
     def decode(self, sum_P: I64) -> F64:
-        totals = (limbs.number_of(digits, BITS) for digits in sum_P.reshape(-1, REAL_DIGITS).tolist())
-        return np.array([total / (1 << FRACTION_BITS) for total in totals], np.float64)
+        total_V: Any = 0  # Python's integers, whose division is correctly rounded
+        for digit_V in sum_P.reshape(-1, REAL_DIGITS).T[::-1]:
+            total_V = (total_V << BITS) + digit_V.astype(object)
+        return np.array(total_V / (1 << FRACTION_BITS), np.float64)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,11 +108,16 @@ class Integers(Field):
         values_V = given_V.astype(np.int64)
         if not np.array_equal(values_V, given_V):
             raise ValueError("a value is not an integer")
-        digits_P: I64 = np.sign(values_V)[:, None] * (np.abs(values_V)[:, None] >> self._shifts & ((1 << BITS) - 1))
-        return digits_P.ravel()
+        signs_V, magnitudes_V = np.sign(values_V), np.abs(values_V)
+        # NumPy is slow along a last axis of two or three digits.
+        digits = [signs_V * (magnitudes_V >> shift & ((1 << BITS) - 1)) for shift in self._shifts]
+        return np.stack(digits, axis=1).ravel()
 
     def decode(self, sum_P: I64) -> I64:
-        total_V: I64 = (sum_P.reshape(self.count, len(self._shifts)) << self._shifts).sum(axis=1)
+        digits_DV = sum_P.reshape(self.count, len(self._shifts)).T
+        total_V: I64 = np.sum(
+            [digit_V << shift for digit_V, shift in zip(digits_DV, self._shifts, strict=True)], axis=0
+        )
         return total_V
 
 

@@ -226,7 +226,7 @@ class Cox(inference.Regression, TimeToEvent):
             time_E = (self._transform(time_N[sets.events_E]) - centre) / scale
             cluster_N = rows._cluster_keys() if self._is_dependent(step) else None
             values |= proportional_hazards.answer(tested, time_E, cluster_N)
-        risk_N = basis.model(coefficients_T).margin(rows.matrix(basis.design.columns))
+        risk_N = basis.model(coefficients_T).margin(rows._matrix_by_column(basis.design.columns))
         return values | {"pairs": np.divide(self._pairs(rows, risk_N), _PAIRS_UNIT)}
 
     def _intervals(self, rows: Rows) -> Intervals:

@@ -220,7 +220,7 @@ class GLM(GLMOptions):
         if self.site_effects and not family.is_informative(targets_N):  # an infinite intercept fits every row
             zeros_N = np.zeros(len(rows))
             return _LocalFit(rows, basis, Fitted(zeros_N, zeros_N, zeros_N), is_profiled=True)
-        margins_N = margins_N + basis.model(coefficients_P).margin(rows.matrix(basis.design.columns))
+        margins_N = margins_N + basis.model(coefficients_P).margin(rows._matrix_by_column(basis.design.columns))
         priors_N = self._priors(rows)
         if self.site_effects:
             margins_N += family.intercept(margins_N, targets_N, priors_N=priors_N)

@@ -97,6 +97,10 @@ class Rows:
         """Return some columns side by side, shape ``(N, C)``."""
         return np.stack([self.values[name] for name in names], axis=1) if names else np.zeros((len(self), 0))
 
+    def _matrix_by_column(self, names: Sequence[str]) -> F64:
+        """As ``matrix``, but each column is contiguous, which is several times faster to build and to read in turn."""
+        return np.stack([self.values[name] for name in names]).T if names else np.zeros((len(self), 0))
+
     def digest(self) -> bytes:
         """Return a hash of the values and their grouping that does not depend on the order of the rows."""
         names = sorted(self.values.keys() - self._derived)  # the last bit of a logarithm depends on the processor

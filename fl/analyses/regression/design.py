@@ -102,7 +102,10 @@ class Design:
         """At a site: return the values of ``fields``."""
         levels = [np.count_nonzero(rows[term.column] == term.level) for term in self.terms if term.level != NUMERIC]
         levels += [np.count_nonzero(cell.select(rows)) for cell in self.cells]
-        return {"moments": rows.matrix([term.column for term in self.terms if term.level == NUMERIC]), "levels": levels}
+        return {
+            "moments": rows._matrix_by_column([term.column for term in self.terms if term.level == NUMERIC]),
+            "levels": levels,
+        }
 
     def standardise(self, total: Total, min_cell: int) -> Basis:
         """Return the terms that vary, without each column's first level that has rows, which is its reference.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import datetime
 import math
@@ -355,7 +356,7 @@ def _check_options(task: TabularData) -> None:
     if task._needs_columns and not task.columns:
         raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
     for key, values in (("columns", list(task.columns)), ("classes", [str(name) for name in names])):
-        if twice := next((value for value in values if values.count(value) > 1), None):
+        if twice := next((value for value, count in collections.Counter(values).items() if count > 1), None):
             raise ConfigError(f"task.{key} names {twice} twice")
     if task._has_target and task.target in task.columns:
         raise ConfigError(f"task.columns names {task.target}, which is the target")
