@@ -121,6 +121,10 @@ class Integers(Field):
         return total_V
 
 
+class RaggedColumns(tuple[F64, ...]):
+    """Columns of different lengths, which ``Moments`` takes instead of a matrix."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Moments(Field):
     """The count, mean and sample standard deviation of columns, without rounding over the whole range of float64.
@@ -136,13 +140,13 @@ class Moments(Field):
         return self.count * sum(_MOMENT_DIGITS)
 
     def encode(self, values: npt.ArrayLike) -> I64:
-        values_NC = np.asarray(values, np.float64)
-        if values_NC.ndim != 2 or values_NC.shape[1] != self.count:
+        columns = values if isinstance(values, RaggedColumns) else np.atleast_1d(np.asarray(values, np.float64)).T
+        if len(columns) != self.count or any(column_N.ndim != 1 for column_N in columns):
             raise ValueError(f"the shape is not (rows, {self.count})")
-        if np.isinf(values_NC).any():
-            raise OverflowError
         digits: list[int] = []
-        for column_N in values_NC.T:
+        for column_N in columns:
+            if np.isinf(column_N).any():
+                raise OverflowError
             known_N = column_N[~np.isnan(column_N)]
             for total, length in zip((len(known_N), *moments.sums(known_N)), _MOMENT_DIGITS, strict=True):
                 digits += limbs.digits_of(total, length, BITS)

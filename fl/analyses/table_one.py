@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from fl.analyses import controlled_cells, quartiles
 from fl.analyses.base import Analysis, Scope
-from fl.analyses.codec import Field, Integers, Moments
+from fl.analyses.codec import Field, Integers, Moments, RaggedColumns
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import invalid_argument, read_vector
 from fl.analyses.rows import Rows, TableSource, WithoutTarget
@@ -131,7 +131,7 @@ class TableOne(Analysis):
                 for level_N, own in zip(levels, shares, strict=True)
             ]
             if not self._levels(name):
-                found[f"moments {name}"] = _side_by_side(by_group)
+                found[f"moments {name}"] = RaggedColumns(by_group)
                 known = map(functools.partial(_known_rows, name), by_group, people)
                 cells = [controlled_cells.ALL, *controlled_cells.of_columns(source, [name])]
                 found[f"cells {name}"] = [[cell.people(own) for cell in cells] for own in known]
@@ -235,14 +235,6 @@ def _known_rows(name: str, values_N: F64, people_N: I64 | None) -> Rows:
     """Return the rows of one column that have a value."""
     is_known_N = ~np.isnan(values_N)
     return Rows(values={name: values_N[is_known_N]}, _persons=None if people_N is None else people_N[is_known_N])
-
-
-def _side_by_side(columns: Sequence[F64]) -> F64:
-    """Return columns of different lengths as a matrix that is padded with NaN."""
-    values_GN = np.full((len(columns), max(map(len, columns))), np.nan)
-    for padded_N, column in zip(values_GN, columns, strict=True):
-        padded_N[: len(column)] = column
-    return values_GN.T
 
 
 def _as_people(count: int) -> str:

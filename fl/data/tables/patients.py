@@ -19,7 +19,7 @@ import numpy as np
 from fl.arrays import I64
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
-from fl.data.tables import batches, words
+from fl.data.tables import batches, parse_cache, words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.data.tables.reader import Reader
 from fl.data.tables.rules import ReaderArguments
@@ -97,7 +97,11 @@ def _unused_columns(reader: Reader, path: Path, own: SiteTask) -> Iterable[str]:
         header=own.header or reader.header,
         rules={},
     )
-    return next((list(batch.copied) for batch in batches.read_batches(path, request, None)), [])
+
+    def read() -> tuple[str, ...]:
+        return next((tuple(batch.copied) for batch in batches.read_batches(path, request, None)), ())
+
+    return parse_cache.parsed(path, repr(request), read)
 
 
 def _read_identifiers(reader: Reader, table: Table, column: str, own: SiteTask) -> Any:
