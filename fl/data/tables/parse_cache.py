@@ -34,7 +34,7 @@ def using(entries: Entries | None) -> Iterator[None]:
 def parsed(path: Path, options: Hashable, parse: Callable[[], T]) -> T:
     """Return ``parse()``, or its earlier result for the same content and options."""
     entries = _entries.get()
-    if entries is None:
+    if entries is None or not path.is_file():
         return parse()
     key = path, options
     digest = file_digest(path, "blake3")

@@ -64,7 +64,7 @@ class StoredExamples(parts.Watched):
         self._tensors: list[torch.Tensor] = []
         self._chunks: list[list[Any]] = [[]]
         self._last_chunk_bytes = 0
-        self._pickled: list[object] = []
+        self._pickled: list[Any] = []
         self._shared = [view for view in map(_view_of, shared.values()) if _is_above(view, CHUNK_BYTES)]
         seen = {*watched, *shared}
         waiting = list(roots)
