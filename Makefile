@@ -111,6 +111,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.secagg
 	$(BIN)/python -m benchmarks.privacy
 	$(BIN)/python -m benchmarks.simulation
+	$(BIN)/python -m benchmarks.files
 	$(BIN)/python -m benchmarks.simulated_script
 	$(BIN)/python -m benchmarks.equal_time
 	$(BIN)/python -m benchmarks.methods

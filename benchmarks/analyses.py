@@ -1,10 +1,9 @@
 """Regression, survival analysis and boosted trees on public data: agreement with pooled fits, and deployed time.
 
-python -m benchmarks.analyses [DIR] [--quick] [--json] [agreement | deployed | table_one | glm]
+python -m benchmarks.analyses DIR [--quick] [--json] [agreement | deployed]
 
 DIR has ``heart/heart.csv`` and ``brca/`` as FLamby prepares them, and ``tables/adult-train.csv``; see
 docs/reference/performance.md. ``benchmarks.boosted_trees`` measures the accuracy of the trees.
-``table_one`` and ``glm`` time whole commands on generated files, and need no DIR.
 """
 
 from __future__ import annotations
@@ -27,7 +26,6 @@ from lifelines import KaplanMeierFitter
 
 import fl
 from benchmarks.support.report import Row, main
-from benchmarks.support.table_runs import compare_command
 from fl.journal import events
 from fl.system.processes.supervision import program
 from server.local import FederationConfig, LocalFederation
@@ -42,14 +40,6 @@ HEART = {
 }
 BRCA_COLUMNS = ["age_at_index", "race_white", "prior_malignancy_yes", "treatment_or_therapy_yes"]
 BRCA_COLUMNS += ["ajcc_pathologic_t_T3"]
-PANDAS_TABLE_ONE = """
-print(table.describe(), table.groupby("y").describe(), table.isna().groupby(table["y"]).sum())
-"""
-STATSMODELS_GLM = """
-import statsmodels.api as sm
-target = table.pop("y")
-print(sm.GLM(target, sm.add_constant(table), sm.families.Binomial()).fit().summary())
-"""
 
 
 def agreement(quick: bool) -> Iterator[Row]:
@@ -102,20 +92,6 @@ def deployed(quick: bool) -> Iterator[Row]:
     for row, seconds, count, target_s in (("heart, glm", heart_s, sums, 20), ("adult, gbdt", adult_s, adult_sums, 240)):
         baseline, limit = f"{seconds / one_sum_s:.1f} runs of one sum", f"{seconds / sum_s:.1f} masked sums for {count}"
         yield Row(row, seconds, "s", baseline, limit, f"at most {target_s} s", seconds <= target_s)
-
-
-def table_one(quick: bool) -> Iterator[Row]:
-    """Time a table by a yes/no column. The rows of the second input need more than the row cache's smallest bound."""
-    task = {"name": "table_one", "by": "y", "yes_no": ["y"]}
-    for shape in [(10_000, 20)] if quick else [(1_000_000, 20), (1_000_000, 48)]:
-        yield compare_command(task, shape, baseline="pandas", script=PANDAS_TABLE_ONE, max_ratio=3)
-
-
-def glm(quick: bool) -> Iterator[Row]:
-    """Time a logistic regression of a long table and of a wide one."""
-    task = {"name": "glm", "target": "y"}
-    for shape in [(10_000, 20)] if quick else [(1_000_000, 20), (10_000, 480)]:
-        yield compare_command(task, shape, baseline="statsmodels", script=STATSMODELS_GLM, max_ratio=None)
 
 
 def _run(folder: Path, task: Mapping[str, Any]) -> tuple[float, int, float]:
@@ -180,7 +156,7 @@ def _adult() -> tuple[pd.DataFrame, dict[str, Any]]:
 
 
 if __name__ == "__main__":
-    has_data = len(sys.argv) > 1 and Path(sys.argv[1], "heart/heart.csv").is_file()
-    if has_data:
-        DATA = Path(sys.argv.pop(1)).resolve()
-    main(__doc__, [*([agreement, deployed] if has_data else []), table_one, glm])
+    if len(sys.argv) < 2 or not Path(sys.argv[1], "heart/heart.csv").is_file():
+        sys.exit(__doc__)
+    DATA = Path(sys.argv.pop(1)).resolve()
+    main("Analyses on public data.", [agreement, deployed])

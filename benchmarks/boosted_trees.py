@@ -8,8 +8,6 @@ The measurement ``tables`` needs ``DIR/tables`` with ``adult-train.csv``, ``adul
 Both sides get the same random 80/20 splits and categorical columns, and use their defaults on one thread. The training
 rows are divided among four sites in this process, with the real encoding of the sums but without files, masks or a
 network. Scores are means over the splits; ± is the standard error of the mean difference between the two sides.
-
-``command`` instead times all of ``fl sim run`` with secure aggregation on files, against trees of the same size.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ from sklearn.model_selection import train_test_split
 from threadpoolctl import threadpool_limits
 
 from benchmarks.support.report import Row, main
-from benchmarks.support.table_runs import compare_command
 from fl.analyses.gbdt.task import BoostedTrees
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import F64
@@ -40,15 +37,6 @@ from tests.support.analyses import divide, fit
 
 SITES, MAX_SUMS = 4, 107
 MAX_GAP_TABLES, MAX_GAP_OTHER = 0.005, 0.015
-POOLED_TREES = """
-from sklearn.ensemble import HistGradientBoostingClassifier
-from sklearn.metrics import roc_auc_score
-from sklearn.model_selection import train_test_split
-target = table.pop("y")
-inputs, test_inputs, target, test_target = train_test_split(table, target, test_size=0.2, random_state=0)
-model = HistGradientBoostingClassifier(learning_rate=0.15, max_depth=6, max_leaf_nodes=None, early_stopping=False)
-print(roc_auc_score(test_target, model.fit(inputs, target).decision_function(test_inputs)))
-"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -210,13 +198,6 @@ def scaling(quick: bool) -> Iterator[Row]:
     yield Row(name, large / small, "×", "", limit, "≤ 10", large <= 10 * small)
 
 
-def command(quick: bool) -> Iterator[Row]:
-    """Time whole commands. The rows of the last input need more than the row cache's smallest bound."""
-    task = {"name": "gbdt", "target": "y", "classes": [0, 1]}
-    for shape in [(2000, 5)] if quick else [(10_000, 20), (150_000, 20), (1_000_000, 48)]:
-        yield compare_command(task, shape, baseline="scikit-learn", script=POOLED_TREES, max_ratio=4)
-
-
 def _categories_and_gaps(rows: int = 5000, levels: int = 40) -> Table:
     random = np.random.default_rng(0)
     numbers, codes = random.normal(size=(rows, 3)), random.integers(levels, size=(rows, 3))
@@ -235,4 +216,4 @@ if __name__ == "__main__":
         """Measure the public tables in the directory ``--data``."""
         return compare_tables(known.data / "tables", quick)
 
-    main(__doc__, [*([tables] if known.data else []), classification, regression, scaling, command])
+    main(__doc__, [*([tables] if known.data else []), classification, regression, scaling])

@@ -7,7 +7,7 @@ The engines run in turn, each in its own process, and this is repeated. Each rep
 times, because Flower's rounds take 0.1 or 0.2 s depending on its polling. A row has the median ratio and the range. The
 first run installs Flower and pfl-research (``tests/support/peers.py``); ``--quick`` measures them only if
 they are already there.
-Ray runs in a network namespace, which needs ``unshare`` and ``ip``. ``file_commands`` has the rows for data in files.
+Ray runs in a network namespace, which needs ``unshare`` and ``ip``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ import torch
 from torch.nn import functional
 from torch.utils.flop_counter import FlopCounterMode
 
-from benchmarks.simulation.file_commands import image_files, table_files, task_beyond_limit, task_files
 from benchmarks.simulation.workloads import DATA, WORKLOADS, data, model
 from benchmarks.support.report import Row, main
 from fl.system.machine.portable import cpu_count
@@ -413,9 +412,8 @@ def large_model(quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    on_files = [image_files, task_files, task_beyond_limit, table_files]
     main(
         __doc__ or "",
-        [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population, large_model, *on_files],
+        [w1, w2, w3, legacy_app, empty_client, start, memory_flat, state_memory, population, large_model],
         parts=[small_models],
     )

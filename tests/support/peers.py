@@ -13,6 +13,7 @@ REQUIREMENTS = {
     "flare": ("nvflare==2.9.0", "bitsandbytes==0.51.0"),
     "simulators": ("flwr[simulation]==1.41.0", "pfl==0.6.0"),
     "opacus": ("opacus==1.6.0",),
+    "xgboost": ("--no-deps", "xgboost-cpu==3.2.0"),
     "keras": ("keras==3.16.0",),
     "podman-compose": ("podman-compose==1.6.0",),
     "appfl": (
@@ -20,7 +21,7 @@ REQUIREMENTS = {
         *("appfl==1.12.0", "omegaconf==2.3.0", "antlr4-python3-runtime==4.9.3", "opacus==1.6.0", "opt-einsum==3.4.0"),
     ),
 }
-SHARING = ("flare", "simulators", "opacus", "appfl", "keras")
+SHARING = ("flare", "simulators", "opacus", "appfl", "keras", "xgboost")
 """These fall back on this environment's packages, which ``constraints.txt`` pins, so that both sides use one torch."""
 ENVIRONMENT = {**os.environ, "ORT_DISABLE_TELEMETRY": "1"}
 

@@ -1,6 +1,6 @@
-"""The baselines of ``file_commands``: read each site's files once, then train and evaluate with FedAvg in one loop.
+"""The baselines of ``training``: read each site's files once, then train and evaluate with FedAvg in one loop.
 
-python file_baselines.py images|archives|table DIRECTORY ROUNDS BATCH_SIZE
+python baselines.py images|archives|table DIRECTORY ROUNDS BATCH_SIZE
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A custom task whose readers decompress a site's file. ``file_commands`` copies this module into a project."""
+"""A custom task whose readers decompress a site's file. ``training`` copies this module into a project."""
 
 from __future__ import annotations
 

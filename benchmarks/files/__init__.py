@@ -1,0 +1,1 @@
+"""Benchmarks of whole simulations on data in files."""
