@@ -41,6 +41,7 @@ for _command in (
     backup_commands.backup,
     backup_commands.restore,
     backup_commands.confirm,
+    site_commands.check_upgrade,
     site_commands.selftest,
     conformance_command.conformance,
     write_file_command.write_file,

@@ -83,3 +83,15 @@ def selftest(
 
     results = checks.run(require_gpu=require_gpu, analyses_only=analyses_only)
     return report_checks(results, as_json=as_json)
+
+
+def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
+    """List what this release will change for the policy, studies and data.
+
+    Run it from the new release before that starts. It changes nothing, so the earlier release may still be running.
+    Exits with status 2 if something would stop.
+    """
+    from edge.upgrade import preview
+    from fl.commands.upgrade_findings import print_findings
+
+    return print_findings(preview.findings(home_of(home)), as_json=as_json)

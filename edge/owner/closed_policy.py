@@ -70,7 +70,7 @@ def former_tables(home: Home) -> Mapping[str, Any] | None:
     record = read(home)
     if not (record.is_upgraded and home.chain.exists()):
         return None
-    reloading.current(home.policy)
+    reloading.peek(home.policy)
     is_unedited = digest(home) == record.sha256
     if not home.policy.exists() or (is_unedited and not record.had_file):
         return {}

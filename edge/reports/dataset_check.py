@@ -21,7 +21,7 @@ from fl.config import to_dict, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, TaskError
 from fl.policy.loader import Policy
-from fl.policy.reloading import current
+from fl.policy.reloading import peek
 from fl.tasks.shards import EVALUATION_SHARE
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def check(home: Home, name: str | None = None) -> list[Finding]:
         ConfigError: If the site offers no such dataset, or one of its files is invalid.
         RefusedError: If a signature is missing or invalid.
     """
-    has_pods, policy = home.site().pods is not None, current(home.policy)
+    has_pods, policy = home.site().pods is not None, peek(home.policy)
     offered = policy_report.offered_data(home)
     if not offered:
         raise ConfigError("this site offers no dataset", hint=how_to_declare())

@@ -12,8 +12,9 @@ module               stored by    change
 ``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
 ===================  ===========  ========================================================================
 
-Other unsent replies need no step. The link withholds each that has no permit: the results of releases up to 0.4.0, and
-the errors of those up to 0.5.0. It sends a refusal, after which the run asks again.
+``preview`` lists their effects beforehand. Other unsent replies need no step. The link withholds each that has
+no permit: the results of releases up to 0.4.0, and the errors of those up to 0.5.0. It sends a refusal, after which the
+run asks again.
 
 The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
 So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.

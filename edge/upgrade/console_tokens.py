@@ -23,7 +23,7 @@ from fl.system.handles import open_descriptor
 
 def upgrade(home: Home, say: Callable[[str], None]) -> None:
     """Add the expiry. This needs only the lock of the users' directory, so it also works while the site runs."""
-    if not _endless_users(home):
+    if not endless_users(home):
         return
     try:
         _add_expiry(home)
@@ -39,11 +39,12 @@ def _add_expiry(home: Home) -> None:
     with writing(directory), open_descriptor(directory, os.O_RDONLY | os.O_DIRECTORY, lock=True):
         if os.geteuid() == 0 and directory.stat().st_uid != 0:  # the console could not read a file of root
             raise StorageError(f"{directory} belongs to another account")
-        for path, fields in _endless_users(home).items():
+        for path, fields in endless_users(home).items():
             write_atomic(path, json.dumps(fields | {"expires_s": expires_s}), mode=0o600)
 
 
-def _endless_users(home: Home) -> dict[Path, dict[str, Any]]:
+def endless_users(home: Home) -> dict[Path, dict[str, Any]]:
+    """Return the fields of each user whose token has no expiry, by file."""
     users = {}
     for path in console_users.directory(home).glob("*.json"):
         with contextlib.suppress(OSError, ValueError, TypeError):  # a damaged file authenticates nobody

@@ -29,19 +29,23 @@ def run(home: Home, say: Callable[[str], None]) -> None:
     Raises:
         StorageError: If a file cannot be written. The site must then not start.
     """
-    if _has_replaced_a_lost_file(home):
+    if is_lost(home):
         loss.mark(home.policy)
-        with writing(home.policy):
-            home.policy.replace(home.path / PLACEHOLDER)
-    elif not home.policy.exists() and first_policy.has_had_policy(home):
-        loss.mark(home.policy)
+        if home.policy.exists():
+            with writing(home.policy):
+                home.policy.replace(home.path / PLACEHOLDER)
     loss.remember(home.policy)
-    if _has_approvals(home) and not _had_approvals_enabled(home):
+    if has_dormant_approvals(home):
         store.suspend_approvals(home)
         say("approvals were off, so the stored ones wait for you: fl site study list --unconfirmed")
     had_file = first_policy.has_had_policy(home)
     digest = closed_policy.digest(home) if had_file else hashlib.sha256(PRESETS["strict"].encode()).hexdigest()
     closed_policy.write(home, closed_policy.Record(is_upgraded=True, sha256=digest, had_file=had_file))
+
+
+def is_lost(home: Home) -> bool:
+    """Whether the site has had a policy file, and now has none or only the file of comments."""
+    return _has_replaced_a_lost_file(home) if home.policy.exists() else first_policy.has_had_policy(home)
 
 
 def _has_replaced_a_lost_file(home: Home) -> bool:
@@ -62,8 +66,9 @@ def _has_replaced_a_lost_file(home: Home) -> bool:
     return False
 
 
-def _has_approvals(home: Home) -> bool:
-    return any(home.approvals.glob("decisions/*.json"))
+def has_dormant_approvals(home: Home) -> bool:
+    """Whether the site has decisions that did not count, because its policy did not enable approvals."""
+    return any(home.approvals.glob("decisions/*.json")) and not _had_approvals_enabled(home)
 
 
 def _had_approvals_enabled(home: Home) -> bool:

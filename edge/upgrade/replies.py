@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
+from pathlib import Path
 
 from edge.home import Home
 from fl.errors import ConfigError
@@ -24,13 +25,21 @@ def check(home: Home) -> None:
         ConfigError: If one has a reply.
         StorageError: If one cannot be removed.
     """
-    directories = sorted(path for path in home.outbox.glob("*") if _REPLY_ID.fullmatch(path.name) and path.is_dir())
-    if unsent := [str(path) for path in directories if (path / "announcement").exists()]:
+    refuse_unsent(home)
+    with writing(home.outbox):
+        for directory in _directories(home):
+            shutil.rmtree(directory)
+
+
+def refuse_unsent(home: Home) -> None:
+    """Raise a ``ConfigError`` if the outbox has such a reply."""
+    if unsent := [str(path) for path in _directories(home) if (path / "announcement").exists()]:
         raise ConfigError(
             f"{home.outbox} has an unsent reply of the SuperLink route, which this release cannot send",
             hint=f"delete it with rm -r {shlex.join(unsent)}, and start the site again; its run repeats the request",
             code="unsent_reply",
         )
-    with writing(home.outbox):
-        for directory in directories:
-            shutil.rmtree(directory)
+
+
+def _directories(home: Home) -> list[Path]:
+    return sorted(path for path in home.outbox.glob("*") if _REPLY_ID.fullmatch(path.name) and path.is_dir())

@@ -37,7 +37,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Inspect": ("status", "history", "doctor", "logs"),
     },
     "server": {
-        "Operate the centre": ("init", "up", "api", "status", "show", "notify"),
+        "Operate the centre": ("init", "up", "api", "status", "show", "notify", "check-upgrade"),
         "Back up and restore": ("backup", "restore", "revocations", "confirm"),
         "Work from another computer": ("login", "whoami", "logout"),
         "Control access": ("site", "user", "dashboard", "roster", "audit", "rotate-ca"),
@@ -53,6 +53,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
             "conformance",
             "state",
             "write-file",
+            "check-upgrade",
         ),
         "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "report", "privacy", "key"),
         "Use models": ("model", "personal"),

@@ -18,9 +18,14 @@ T = TypeVar("T")
 
 def current(path: Path) -> Policy:
     """Return the policy in a file as ``Policy.from_file`` does, but parse and verify it only after a change."""
+    loss.remember(path)
+    return peek(path)
+
+
+def peek(path: Path) -> Policy:
+    """Like ``current``, but without recording that the site has the file."""
     if not path.exists():
         return Policy.from_file(path)  # not cached, because another process may have seen a file meanwhile
-    loss.remember(path)
     return load_cached(path, Policy.from_file)
 
 

@@ -27,10 +27,14 @@ def is_incompatible() -> ColumnElement[bool]:
 def outdated(session: Session, among: Collection[str] | None = None) -> list[str]:
     """Return the sorted IDs of the active sites that need an upgrade, out of ``among`` or of all."""
     wanted = None if among is None else set(among)
+    return [site for site in outdated_reports(session) if wanted is None or site in wanted]
+
+
+def outdated_reports(session: Session) -> dict[str, SiteReport]:
+    """Return the reports of the active sites that need an upgrade, sorted by ID."""
     rows = session.execute(select(Site.id, Site.report).where(Site.state == "active", is_incompatible()))
-    return sorted(
-        site for site, report in rows if (wanted is None or site in wanted) and _parse(report).revision < REVISION
-    )
+    reports = {site: _parse(report) for site, report in sorted(map(tuple, rows))}
+    return {site: report for site, report in reports.items() if report.revision < REVISION}
 
 
 def describe(sites: Sequence[str]) -> str:

@@ -65,9 +65,9 @@ def of_gaps(home: Home, gaps: Sequence[str], dataset: str, history: dataset_iden
     return Need(gaps=gaps, items=items, dataset=dataset, coverage=coverage, history=history)
 
 
-def of_study(home: Home, policy: Policy, entry: Entry) -> Need:
-    """Return the need of all requests of a stored study. No data is read."""
-    history = dataset_identity.current(home)
+def of_study(home: Home, policy: Policy, entry: Entry, *, may_write: bool = True) -> Need:
+    """Return the need of all requests of a stored study. No data is read, but a change of the datasets is recorded."""
+    history = dataset_identity.current(home) if may_write else dataset_identity.peek(home)
     identity = dataset_identity.follow(history, entry.scope.dataset, entry.notes.dataset_id)
     name = identity.name if identity else entry.scope.dataset
     gaps = policy_gaps.plain_texts(entry.notes.gaps)
@@ -112,9 +112,9 @@ def is_same_dataset(entry: Entry, need: Need, covered: Coverage) -> bool:
     return (today.dataset_id, today.path) == (covered.dataset_id, covered.path) and not (was_removed or is_sibling)
 
 
-def assess(home: Home, policy: Policy, entry: Entry) -> Assessment:
+def assess(home: Home, policy: Policy, entry: Entry, *, may_write: bool = True) -> Assessment:
     """Return what a study's next request will find, at a site that has approvals."""
-    need = of_study(home, policy, entry)
+    need = of_study(home, policy, entry, may_write=may_write)
     assessment = Assessment(standing=entry.standing, gaps=entry.gaps, gap_keys=entry.notes.gaps)
     if need.is_complete and entry.notes.files != binding.files_digest(home):
         standing = _standing(policy, entry, need)

@@ -26,9 +26,9 @@ def current(home: Home, policy: Policy) -> list[StudySummary]:
     return describe(home, policy, store.entries(home))
 
 
-def describe(home: Home, policy: Policy, entries: Sequence[Entry]) -> list[StudySummary]:
+def describe(home: Home, policy: Policy, entries: Sequence[Entry], *, may_write: bool = True) -> list[StudySummary]:
     """Return these stored studies as their next request will find them."""
-    assessments = assess(home, policy, to_assess(home, entries))
+    assessments = assess(home, policy, to_assess(home, entries), may_write=may_write)
     return summaries(home, policy, entries, assessments)
 
 
@@ -58,13 +58,13 @@ def inputs_digest(home: Home) -> str:
     return digest.hexdigest()
 
 
-def assess(home: Home, policy: Policy, entries: Sequence[Entry]) -> dict[str, Assessment]:
+def assess(home: Home, policy: Policy, entries: Sequence[Entry], *, may_write: bool = True) -> dict[str, Assessment]:
     """Return the findings under today's files, by digest. No data is read."""
     if not (entries and policy.approvals.enabled):
         return {}
     from edge.owner.approvals import coverage  # imports Flower and the tasks
 
-    return {entry.scope.digest: coverage.assess(home, policy, entry) for entry in entries}
+    return {entry.scope.digest: coverage.assess(home, policy, entry, may_write=may_write) for entry in entries}
 
 
 def summaries(

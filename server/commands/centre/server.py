@@ -181,6 +181,19 @@ def rotate_ca(
     console.say("create a backup now, because earlier ones lack the new CA: fl server backup FILE")
 
 
+@app.command("check-upgrade")
+def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
+    """List what this release will change for the stored runs and pipelines.
+
+    Run it from the new release before that starts. It changes nothing, so the earlier release may still be running.
+    Exits with status 2 if something would stop.
+    """
+    from fl.commands.upgrade_findings import print_findings
+    from server import upgrade_preview
+
+    return print_findings(upgrade_preview.findings(choose(home)), as_json=as_json)
+
+
 @app.command()
 def backup(
     file: Annotated[Path, typer.Argument(help="Output file; must not exist. Contains private keys (0600).")],
