@@ -73,6 +73,7 @@ FIELDS: Mapping[str, str] = {
     "failed_evaluations": "number of survivors whose task failed in that evaluation",
     "count": "the metrics that three but not all survivors contribute to, with each site's encrypted token",
     "is_idle": "whether the training has changed nothing at any survivor",
+    "thin": "in a thin run: the round's ring, and the total weight and the ranges for the next round",
     "next_clips": "the ranges that the next round proposes instead of `secagg.clip`, by tensor or strategy variable",
     "code": "machine-readable failure code; see below",
     "cohort": "the sampled sites, sorted",
@@ -156,7 +157,7 @@ FIELDS: Mapping[str, str] = {
     "step": "position of a sum in its workflow, from 1; in `baseline_answered`, `round N` or `comparison`",
     "sums": "the sums behind the metrics of `[evaluation]`, by name; only if the run file requests such metrics",
     "survivors": "sites whose updates are aggregated, or that have a personalised model, sorted",
-    "transfer_s": "the part of `waited_s` in which the site downloaded the model",
+    "transfer_s": "the part of `waited_s` in which the site downloaded the model; for a stage, with the upload",
     "timeout_s": "when `round.owner_wait_s` is used up; Unix time, or 0 if the wait does not count",
     "tables": "the confusion matrix and the calibration curve, if `evaluation.metrics` asks for them; "
     "`left_out` has the number of sites that each metric omits",

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fl.aggregation.encoding import encoding_of
+from fl.aggregation.encoding import bytes_per_parameter, encoding_of
 from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
@@ -57,6 +57,7 @@ from simulations.progress_line import Progress, ProgressReporter
 from simulations.scenario import Scenario, with_stored_keys
 from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
+from simulations.world.downloads import ThinDownloads
 from simulations.world.pooled import PooledTask
 from simulations.world.port import SimulatedSites
 from simulations.world.simulated import SimulatedWorld, build
@@ -420,7 +421,8 @@ class _Executors:
             virtual,
             count_late=bool(config.round.count_late),
             amend=self.site_task.amend,
-            halves=bool(encoding_of(config)),
+            item_bytes=partial(bytes_per_parameter, config, self.journal),
+            downloads=ThinDownloads(self.journal) if encoding_of(config) == "thin" else None,
             stores=SiteStores.of(config, self.journal, self.directory),
         )
 

@@ -37,7 +37,7 @@ class HeadOnly(Text):
         return model
 
 
-def _scenario(root: Path, quick: bool) -> dict:
+def scenario_tables(root: Path, quick: bool) -> dict:
     """Write the example's data to ``root``, and return the tables of its scenario."""
     tables = tomllib.loads((EXAMPLE / "scenario.toml").read_text())
     tables["run"]["rounds"] = tables["evaluation"]["centre_every"] = 1 if quick else tables["run"]["rounds"]
@@ -52,7 +52,7 @@ def adapters(quick: bool) -> list[Row]:
     """Measure the update size and held-out accuracy; all variants use the same epochs and learning rates."""
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory)
-        tables = _scenario(root, quick)
+        tables = scenario_tables(root, quick)
         base, rounds = Path(tables["task"]["base"]), tables["run"]["rounds"]
 
         def accuracy(name: str, **other: object) -> float:
@@ -82,7 +82,7 @@ def lora_factors(quick: bool) -> list[Row]:
     """Measure the error of averaging both LoRA factors separately, and the held-out accuracy."""
     rows = []
     with tempfile.TemporaryDirectory() as directory:
-        tables = _scenario(Path(directory), quick)
+        tables = scenario_tables(Path(directory), quick)
         rounds = tables["run"]["rounds"]
         tables |= {"engine": {"mode": "sequential"}, "journal": {"keep_updates": True, "keep_models": rounds + 1}}
         for factors, rate in FACTORS:

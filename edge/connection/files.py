@@ -8,6 +8,9 @@
     files/up/<reply id>.<digest>    a reply's attachment; the runner writes it before it stores the reply, and it is
                                     uploaded first, so that the server has the file when the reply arrives
 
+If a thin run offers a model's difference from a cached one, the link downloads that instead, and computes the model.
+The result is verified like a download. If anything fails, the whole model is downloaded.
+
 The owner's windows, rate limits and daily budget apply to each chunk. A paused transfer resumes at the next byte, so a
 file that is larger than the budget takes several days.
 """
@@ -25,6 +28,7 @@ from pathlib import Path
 
 from edge.connection.centre import STALLED_S, CentreClient
 from edge.connection.channel import JITTER, LostError
+from edge.connection.differences import apply_difference
 from edge.connection.limits import Bucket
 from edge.connection.striping import Striping
 from edge.spool import datagrams
@@ -79,6 +83,10 @@ class Files:
         self._protected: frozenset[str] = frozenset()
         self._sizes: dict[str, tuple[int, int]] = {}
         """For each file of the current message: its size, and that of the upload that will follow it."""
+        self._difference = link.Difference()
+        """The difference that a message offered last."""
+        self._in_use: list[str] = []
+        """The differences that are being downloaded or applied, and their old models."""
         (directory / "up").mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in directory.iterdir():  # a power failure may have damaged them, so verify them on next use
             if FILE_DIGEST.fullmatch(path.name):
@@ -97,6 +105,21 @@ class Files:
             self.check_capacity(digest, transfer.down_bytes, transfer.up_bytes, other=other, due_s=due_s)
         elif objects.digest:
             self.check_capacity(objects.digest, objects.size_bytes, 0, due_s=due_s)
+
+    def note_difference(self, difference: link.Difference) -> None:
+        """Remember the difference that a message offers, if it offers one."""
+        if all(map(FILE_DIGEST.fullmatch, (difference.file.digest, difference.old_model, difference.new_model))):
+            self._difference = link.Difference()
+            self._difference.CopyFrom(difference)
+
+    def _difference_for(self, digest: str) -> link.Difference | None:
+        """Return the offered difference for a model, if its old model is cached and less is left to download."""
+        difference = self._difference
+        old_path = self.directory / difference.old_model
+        if difference.new_model != digest or not old_path.is_file():
+            return None
+        is_smaller = difference.file.size_bytes < self._missing_bytes(digest, old_path.stat().st_size)
+        return difference if is_smaller or difference.file.digest in self._in_use else None
 
     def may_prefetch(self, digest: str, size_bytes: int) -> bool:
         """Return whether a later message's model may be downloaded now: it and its update must fit on the disk.
@@ -135,7 +158,11 @@ class Files:
         sizes = {name: (size, 0) for name, size in (other or {}).items()} | {digest: (model_bytes, reply_bytes)}
         down_bytes = sum(self._missing_bytes(name, size) for name, (size, _) in sizes.items())
         needed = down_bytes + reply_bytes
-        if 0 < reply_bytes < model_bytes:  # a 16-bit update, whose rounding error is stored as float32
+        if difference := self._difference_for(digest):
+            difference_bytes = self._missing_bytes(difference.file.digest, difference.file.size_bytes)
+            needed += difference_bytes
+            down_bytes += difference_bytes - self._missing_bytes(digest, model_bytes)
+        if 0 < reply_bytes < model_bytes:  # a rounded update, whose rounding error is stored as float32
             needed += model_bytes
         if shutil.disk_usage(self.directory).free < needed:
             self._evict(path, max_cached=1)
@@ -199,10 +226,13 @@ class Files:
 
     async def _fetch(self, digest: str) -> None:
         path = self.directory / digest
+        if (difference := self._difference_for(digest)) and await self._fetch_difference(difference):
+            return
         self._evict(path, reuses=True)  # first, so that disk and page cache never hold three
         for tries_left in reversed(range(TRIES)):
             try:
-                await self._fetch_whole(path, digest)
+                await self._download_file(digest, digest)
+                datagrams.send(self._runner, {"here": digest})
                 self._evict(path)
             except FLError as err:
                 if isinstance(err, DamagedError) and tries_left:  # a power failure may have damaged the partial file
@@ -222,19 +252,46 @@ class Files:
             reason = Reason("it cannot be written to the site's disk", Cause.DISK_FULL)
         datagrams.send(self._runner, {"missing": digest, "reason": reason.text, **reason.details()})
 
-    async def _fetch_whole(self, path: Path, digest: str) -> None:
-        file = await asyncio.to_thread(PartialFile, path, digest)
+    async def _fetch_difference(self, difference: link.Difference) -> bool:
+        """Compute a model from its difference. Return ``False`` if the whole model has to be downloaded instead."""
+        digest = difference.new_model
+        path, old_path, difference_path = (
+            self.directory / name for name in (digest, difference.old_model, difference.file.digest)
+        )
+        in_use = [difference.old_model, difference.file.digest]
+        self._in_use += in_use
         try:
-            while not await self._resume_download(file):
+            self._sizes[difference.file.digest] = difference.file.size_bytes, self._sizes.get(digest, (0, 0))[1]
+            if not difference_path.exists():
+                await self._download_file(difference.file.digest, digest)
+            await apply_difference(old_path, difference_path, path)
+        except (FLError, OSError, ValueError) as err:
+            log.warning("cannot use the difference of the model %s: %s", digest[:16], err)
+            return False
+        finally:
+            for name in in_use:
+                self._in_use.remove(name)
+            difference_path.unlink(missing_ok=True)
+        datagrams.send(self._runner, {"here": digest})
+        with contextlib.suppress(OSError):
+            os.utime(old_path, (0, 0))  # evicted first, because another run may still need its own last model
+        self._evict(path)
+        return True
+
+    async def _download_file(self, digest: str, model: str) -> None:
+        """Download a file with the authority of the message that names ``model``."""
+        file = await asyncio.to_thread(PartialFile, self.directory / digest, digest)
+        try:
+            while not await self._resume_download(file, model):
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
             await asyncio.to_thread(file.finish, durable=False)  # the link verifies it again after a restart
         finally:
             self._centre.limits.remaining.pop(digest, None)
             file.close()
-        log.info("downloaded the model %s, %d bytes", digest[:16], file.size_bytes)
-        datagrams.send(self._runner, {"here": digest})
+        kind = "model" if digest == model else "difference of the model"
+        log.info("downloaded the %s %s, %d bytes", kind, model[:16], file.size_bytes)
 
-    async def _resume_download(self, file: PartialFile) -> bool:
+    async def _resume_download(self, file: PartialFile, model: str) -> bool:
         """Download the rest of a file. Return ``False`` if a lost connection or the owner's limits interrupted it.
 
         Raises:
@@ -243,18 +300,18 @@ class Files:
         """
         self._note_progress(file.digest, file.size_bytes)
         async with self._centre.limits.transferring() as allowed_bytes:
-            return await self._download(file, allowed_bytes)
+            return await self._download(file, model, allowed_bytes)
 
     def _note_progress(self, digest: str, received_bytes: int) -> None:
         size, reply_bytes = self._sizes.get(digest, (0, 0))
         self._centre.limits.remaining[digest] = max(0, size - received_bytes), reply_bytes
 
-    async def _download(self, file: PartialFile, allowed_bytes: int | None) -> bool:
+    async def _download(self, file: PartialFile, model: str, allowed_bytes: int | None) -> bool:
         limits = self._centre.limits
         if allowed_bytes == 0:
             return False
         file_request = link.FileAsk(
-            message_id=self._named_by[file.digest],
+            message_id=self._named_by[model],
             digest=file.digest,
             offset=file.size_bytes,
             size_bytes=0 if allowed_bytes is None else file.size_bytes + allowed_bytes,  # where the gateway stops
@@ -289,14 +346,14 @@ class Files:
         except LostError:
             return False
         except RefusedError:
-            if self._named_by[file.digest] != file_request.message_id:
+            if self._named_by[model] != file_request.message_id:
                 return False  # a later message has named the file meanwhile
             if not self._centre.channel.refused:
                 raise
             await asyncio.sleep(REFUSED_S)  # the site is refused, not the file, and may be approved again
             return False
         if is_striped_now:  # without the pause that follows a lost connection
-            return await self._download(file, allowed_bytes)
+            return await self._download(file, model, allowed_bytes)
         return size is not None and file.size_bytes >= size
 
     @contextlib.asynccontextmanager
@@ -320,9 +377,8 @@ class Files:
         With ``reuses``, the download of ``newest`` overwrites one of them.
         """
         retained = {*self._protected, newest.name}
-        found = [
-            path for path in self.directory.iterdir() if FILE_DIGEST.match(path.name) and path.stem not in retained
-        ]
+        exempt = {*retained, *self._in_use}
+        found = [path for path in self.directory.iterdir() if FILE_DIGEST.match(path.name) and path.stem not in exempt]
         complete = sorted(
             (path for path in found if FILE_DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
         )

@@ -301,6 +301,7 @@ class Intake:
         if DIGEST.fullmatch(base) and not (self._status.home.bases / base).is_dir():
             digests.append(base)
         self._files.protect(filter(None, digests))
+        self._files.note_difference(envelope.transfer.difference)
 
     def _start_downloads(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
         """Move the envelope's inline files into the cache, and start downloading its other files."""

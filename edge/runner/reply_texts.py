@@ -85,7 +85,7 @@ def redact(path: Path, task: Task) -> None:
 def extend_report(path: Path, task: Task, keys: Mapping[str, Any]) -> None:
     """Add keys to a reply's report, unless the task has withheld its report, or a large update is inside the message.
 
-    An evaluation has no report of its own, and the time of its download depends on no record.
+    An evaluation or a masked update has no report of its own, and the time of its download depends on no record.
 
     Raises:
         ValueError: If the reply cannot be deserialised. The text may leave the site.

@@ -58,7 +58,8 @@ class TaskTimer:
 
     def report(self) -> dict[str, Any]:
         """Return the keys for the report of an update or an evaluation. A masked stored update has no training time."""
-        if self._step and self._step.evaluates and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
+        tells_only_transfer = self._step and (self._step.evaluates or (self._step.trains and self._step.is_secure))
+        if tells_only_transfer and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
             return {time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
         if not (self._step and self._step.trains and "training" in self.parts_s):
             return {}

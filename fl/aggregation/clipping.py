@@ -48,7 +48,7 @@ def of_sum(
     return [
         *_of_values(number, result, section, ranges, keys),
         *(() if is_uniform else _of_weights(number, result, config.weight_cap)),
-        *_of_rounding(number, result, config, layout),
+        *(() if config.is_rotated else _of_rounding(number, result, config, layout)),
         *masked_metrics.warnings(result.side),
     ]
 

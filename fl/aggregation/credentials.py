@@ -21,6 +21,7 @@ from fl.secagg.parameters import MIN_SITES
 from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.roster import read_roster, roster_hash
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, load_roster, read_identity, read_public_key
+from fl.secagg.thin_terms import ThinTerms
 from fl.secagg.vectors import vector_digest
 from fl.system.files import convert_paths
 
@@ -99,6 +100,8 @@ class Credentials:
         strict: Collection[str] = (),
         is_cap_strict: bool = False,
         uses_blake3: bool = False,
+        profile: str | None = None,
+        thin: ThinTerms | None = None,
     ) -> AggregatorSession:
         """Create the session for one attempt at one round.
 
@@ -119,6 +122,8 @@ class Credentials:
             strict: The names of the arrays that a site declines to clip.
             is_cap_strict: Whether a site declines if it has more examples than ``section.weight_cap``.
             uses_blake3: Whether vectors are hashed with BLAKE3, which every site must support.
+            profile: The ring, if it is not ``section.ring``.
+            thin: The terms of a thin run's round.
 
         Raises:
             SecAggError, ConfigError: If no such session is possible, for example with too many sites for the ring.
@@ -147,7 +152,8 @@ class Credentials:
             weight_cap=0 if terms else section.weight_cap,
             l2_clip=section.l2_clip,
             max_dropout_fraction=section.max_dropout_fraction,
-            profile=section.profile,
+            profile=profile or section.ring.name,
+            thin=thin,
             suite=section.suite,
             task=task,
             wide=tuple(index for index, (name, _) in enumerate(layout.entries) if name in wide) or None,

@@ -38,13 +38,22 @@ class Negotiation:
         candidates = tensor_ranges.possible_buffers(layout)
         if not (tensor_ranges.needs_limits(self._section.clip, wanted, level) or (candidates and self._buffers != [])):
             return tensor_ranges.choose(self._section, layout, (), wanted, {}, fixed=fixed)
+        buffers, limits = self._announcements(opened, layout)
+        return tensor_ranges.choose(self._section, layout, buffers, wanted, limits, level=level, fixed=fixed)
+
+    def widest(self, opened: RoundOpened, layout: Layout) -> tensor_ranges.Ranges:
+        """Return the ranges of a rotated attempt."""
+        return tensor_ranges.widest(self._section, layout, *self._announcements(opened, layout))
+
+    def _announcements(self, opened: RoundOpened, layout: Layout) -> tuple[tuple[str, ...], dict[str, float]]:
+        """Return the buffers that get the wide encoding, and the limits of the cohort's sites."""
+        candidates = tensor_ranges.possible_buffers(layout)
         self._ask_for_limits(opened)
         limits = {site: limit for site in opened.cohort if (limit := self._limits[site]) is not None}
         statistics = list(filter(tensor_ranges.is_statistic, candidates))
         if self._buffers is None and statistics != candidates:
             self._ask_for_buffers(opened, [site for site in limits if limits[site]], statistics)
-        buffers = tensor_ranges.select_wide(layout, statistics, self._buffers or ())
-        return tensor_ranges.choose(self._section, layout, buffers, wanted, limits, level=level, fixed=fixed)
+        return tensor_ranges.select_wide(layout, statistics, self._buffers or ()), limits
 
     def forget(self, site: str) -> None:
         """Ask a site again before its next attempt, because its policy may have changed."""

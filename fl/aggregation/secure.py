@@ -23,7 +23,7 @@ import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import clipping, declines, masked_metrics, private, tensor_ranges
+from fl.aggregation import clipping, declines, masked_metrics, private, tensor_ranges, thin_rounds
 from fl.aggregation.aggregator import digest_of
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.exchange import Exchange
@@ -41,7 +41,7 @@ from fl.causes import Cause
 from fl.errors import ConfigError, RunError
 from fl.journal import events, live, spool
 from fl.journal.checkpoint import BlockAggregator
-from fl.protocol import contributors, metric_parts, private_sum, round_metrics
+from fl.protocol import contributors, metric_parts, private_sum, round_metrics, time_parts
 from fl.protocol.operations import with_opening
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.tags import Tag, has_tag
@@ -53,6 +53,7 @@ from fl.secagg.driver import SessionCallbacks
 from fl.secagg.errors import DeclinedError, RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
+from fl.secagg.profiles import THIN
 from fl.secagg.storage import ROSTER
 from fl.system.files.hashes import MIN_BLAKE3_BYTES
 from fl.system.text import counted
@@ -65,6 +66,7 @@ DURABLE_FROM = "agree"
 """The first stage in which a restarted server resumes the attempt instead of starting a new one."""
 _PUBLISH_EVERY_S = 0.25
 """The least interval between two saves of a stage's replies for the status. A shorter stage is never saved."""
+_NO_SHARE = "the round repeats a thin sum, in which this site has no share"
 _RUN_RESTARTED = "the run has restarted at the centre since the round began"
 
 
@@ -107,6 +109,8 @@ class SecureCollector:
         known = self.masking.roster()
         refused = self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
+        if (spent := self._spent_ranges(number)) and spent.profile == THIN:
+            reasons |= dict.fromkeys(thin_rounds.newcomers(self.journal.state, number, sites), _NO_SHARE)
         return reasons | {site: NOT_IN_ROSTER for site in sites if site not in known}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
@@ -163,13 +167,33 @@ class SecureCollector:
         if self.terms:
             return
         entry = self.journal.state.round(opened.round)
-        spent = SessionStore(self.journal.round_directory(opened.round), entry.spent_attempt)
-        self._ranges = spent.ranges() if spent.exists else self._ranges_after(opened, layout, entry.declines)
+        self._ranges = self._spent_ranges(opened.round) or self._ranges_after(opened, layout, entry.declines)
+
+    def _spent_ranges(self, number: int) -> tensor_ranges.Ranges | None:
+        """Return the ranges of the round's attempt that may have been unmasked, if it has one."""
+        if not (attempt := self.journal.state.round(number).spent_attempt):
+            return None
+        spent = SessionStore(self.journal.round_directory(number), attempt)
+        return spent.ranges() if spent.exists else None
 
     def _ranges_after(
         self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]
     ) -> tensor_ranges.Ranges:
         """Return the ranges of an attempt that follows these declines."""
+        if not self.section.is_thin:
+            return self._tensor_ranges(opened, layout, declined)
+        state = self.journal.state
+        if thin_rounds.profile_of(state, opened) == "standard":
+            ranges = self._tensor_ranges(opened, layout, declined)
+        else:
+            ranges = self._negotiation.widest(opened, layout)
+        # A counted cap is about the total. Any other bounds the weight of each site.
+        total = self._broadcast.counted_cap or len(opened.cohort) * max(1, self._broadcast.secagg_section().weight_cap)
+        return thin_rounds.with_terms(ranges, state, opened, seed=self.config.run.seed, first_total=total)
+
+    def _tensor_ranges(
+        self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]
+    ) -> tensor_ranges.Ranges:
         wanted = self._wanted_ranges(opened.round)
         if opened.round == 1:
             with self._broadcast.open() as model:
@@ -242,6 +266,8 @@ class SecureCollector:
                     strict=() if self.terms else strict,
                     is_cap_strict=not self.terms and bool(self._broadcast.counted_cap),
                     uses_blake3=self._uses_blake3,
+                    profile=self._ranges.profile,
+                    thin=self._ranges.thin,
                 )
             except (SecAggError, ConfigError) as err:
                 message = f"round {opened.round} cannot be aggregated securely: {err.message}"
@@ -282,11 +308,16 @@ class SecureCollector:
         return masked_metrics.last_count(state, opened.round, evaluates=self._evaluates(opened.round))
 
     def _check_contributors(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
-        """Raise a ``TooFewSurvivorsError`` if an opened part may lack three contributors among these sites."""
+        """Raise a ``TooFewSurvivorsError`` if an opened part or a thin sum may lack three contributors."""
         count = self._count(opened)
         if count and not set(count.allowed(sites)).issuperset(count.allowed(opened.cohort)):
             message = "after dropouts, a metric might have fewer than three contributors"
             raise TooFewSurvivorsError(message, cause=Cause.LOST_CONTRIBUTORS)
+        state = self.journal.state
+        if self._ranges.profile == THIN and not thin_rounds.has_enough_steps(state, opened.round, sites):
+            can_widen = not state.round(opened.round).spent_attempt
+            message = "after dropouts, fewer than three sites might have enough steps in the one-byte ring"
+            raise TooFewSurvivorsError(message, cause=Cause.LOST_CONTRIBUTORS if can_widen else None)
 
     def _store_sum(
         self,
@@ -316,7 +347,9 @@ class SecureCollector:
             for warning in masked_metrics.absence_warnings(verdict.absent):
                 self.exchange.warn(warning)
             self._warn(opened.round, session, result, layout)
-            if self.section.clip_grows:
+            if session.config.is_rotated:
+                next_clips = dict(self._wanted_ranges(opened.round))
+            elif self.section.clip_grows:
                 next_clips = self._next_ranges(opened.round, mean_P)
         sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
@@ -339,6 +372,7 @@ class SecureCollector:
             failed_evaluations=int(result.side.totals.get(round_metrics.FAILED, 0)),
             is_idle=result.side.totals.get(round_metrics.IDLE) == len(result.survivors),
             count=count,
+            thin=self._thin_summary(session, result, layout) if session.config.thin else None,
             next_clips=next_clips,
             clipped=result.side.clipped,
             size_bytes=session.config.length * session.config.ring.dtype.itemsize,
@@ -346,6 +380,11 @@ class SecureCollector:
         )
         self.journal.append(sum_event)
         self._record_evaluation(sum_event)
+
+    def _thin_summary(self, session: AggregatorSession, result: RoundSum, layout: Layout) -> events.ThinSum:
+        buffers = set(self._ranges.wide).difference(self._ranges.widened or ())
+        positions = tuple(index for index, (name, _) in enumerate(layout.entries) if name in buffers)
+        return thin_rounds.summary_of(session.config, result, positions)
 
     def _warn(self, number: int, session: AggregatorSession, result: RoundSum, layout: Layout) -> None:
         """Journal how the sum differs from an unmasked one. This precedes the sum, so that a crash loses no warning."""
@@ -430,6 +469,8 @@ class _AttemptCallbacks(SessionCallbacks):
         """The latency of each accepted reply of this stage, in order of arrival."""
         self._own_s: dict[str, float] = {}
         """The latency of each site's latest reply, without the time in its queue. A stored update has none."""
+        self._transfer_s: float | None = None
+        """See ``StageClosed``."""
         self.tokens: dict[str, str] = {}
         """Each site's token for ``fl.protocol.contributors``. A restart loses them, which only causes a new count."""
         self.stage = ""
@@ -457,6 +498,8 @@ class _AttemptCallbacks(SessionCallbacks):
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
                 self._reply = reply, waited_s
+                if is_mask_stage:
+                    self._transfer_s = self._estimate_transfer_s(reply, waited_s)
                 contributors.note_token(reply, self.tokens)
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
                 if reply.report.get(IS_RESUMED):
@@ -467,6 +510,13 @@ class _AttemptCallbacks(SessionCallbacks):
         self._reply = None  # its vector is as large as the model
         if self._published_waiting:
             live.save_stage(exchange.journal.directory, None)
+
+    def _estimate_transfer_s(self, reply: Reply, waited_s: float) -> float | None:
+        """Add the upload to a site's wait for the model, assuming the same speed. Its other times stay secret."""
+        download_s = time_parts.checked(reply.report, [time_parts.TRANSFER_S], waited_s).get(time_parts.TRANSFER_S)
+        config = self._session.config
+        upload_ratio = config.ring.dtype.itemsize / (1 if config.is_rotated else 4)
+        return round(min(waited_s, download_s * (1 + upload_ratio)), 3) if download_s else None
 
     def _has_quorum(self) -> bool:
         """Return whether this stage has accepted enough replies for both the protocol and the round."""
@@ -544,6 +594,7 @@ class _AttemptCallbacks(SessionCallbacks):
                 sites=session.asked,
                 waited_s=max(self._latency_s.values(), default=0.0),
                 each_s={site: self._own_s[site] for site in timed} if needs_latencies else {},
+                transfer_s=self._transfer_s if stage == "mask" else None,
             )
         )
         self._latency_s = {}

@@ -17,6 +17,7 @@ import numpy as np
 from fl.arrays import F32, Layout
 from fl.runfile import SecAggSection
 from fl.secagg.profiles import WIDE_CLIP
+from fl.secagg.thin_terms import ThinTerms
 from fl.strategies.statistics import MEAN, VARIANCE
 from fl.updates.variables import PREFIX
 
@@ -53,6 +54,9 @@ class Ranges:
     """The sites whose policy prevented either."""
     widened: tuple[str, ...] | None = None
     """Those of ``wide`` that are not buffers."""
+    profile: str | None = None
+    """In a thin run: the ring."""
+    thin: ThinTerms | None = None
 
     def clips(self, layout: Layout) -> dict[str, float]:
         """Return the grown ranges by tensor."""
@@ -159,6 +163,19 @@ def choose(
         grown={group: value for group, value in allowed.items() if value != clip},
         limited_by=tuple(sorted(site for site in limits if limits[site] < needed)),
         widened=tuple(name for name in wide if name not in buffers) or None,
+    )
+
+
+def widest(section: SecAggSection, layout: Layout, buffers: tuple[str, ...], limits: Mapping[str, float]) -> Ranges:
+    """Return the widest ranges that the sites allow, for a rotated round, whose precision does not depend on them."""
+    ranges = choose(section, layout, buffers, {}, limits)
+    limit = min((limit for limit in limits.values() if not 0 < limit < section.clip), default=0.0)
+    if not section.clip_grows or limit <= section.clip:
+        return ranges
+    return dataclasses.replace(
+        ranges,
+        grown={name: limit for name in _default_ranged(layout, ()) if name not in ranges.wide},
+        limited_by=tuple(sorted(site for site in limits if limits[site] == limit < WIDE_CLIP)),
     )
 
 

@@ -48,6 +48,11 @@ def check_variables(aggregator: BlockAggregator, config: RunConfig, task: Task |
     conflicts = [
         (config.privacy, "[privacy] covers only the model update", "use fedavg or fedadam, or remove [privacy]"),
         (config.round.count_late, "round.count_late would add replies to outdated values", "leave it out"),
+        (
+            secagg and secagg.is_thin,
+            'secagg.profile = "thin" can neither sum them exactly nor send their difference',
+            'use secagg.profile = "packed16", or another strategy',
+        ),
         (secagg and secagg.l2_clip, "secagg.l2_clip would scale them with the update", "use secagg.clip"),
         (
             secagg and config.round.work == "equal_time",

@@ -9,7 +9,6 @@ from __future__ import annotations
 from fl.aggregation import clipping
 from fl.errors import RunError
 from fl.runfile import SecAggSection
-from fl.secagg.profiles import profile_named
 
 MAX_CAP = 2**31
 HINT = "set secagg.weight_cap to the largest site's number of training examples, which needs no count"
@@ -21,7 +20,7 @@ def of_total(section: SecAggSection, total: int, *, num_counted: int, cohort_siz
     Raises:
         RunError: If the total exceeds ``section.weight_cap``, and would round the updates coarsely.
     """
-    ring = profile_named(section.profile)
+    ring = section.ring
     max_quantised = ring.q_max(min(cohort_size, ring.max_sites))  # the first round refuses a larger cohort
     steps = max_quantised * cohort_size / num_counted / 2  # the counted sites' weights add up to at least 1/2
     is_coarse = clipping.rounding_noise(1.0, cohort_size, steps) > clipping.NEGLIGIBLE_NOISE
@@ -37,5 +36,5 @@ def of_total(section: SecAggSection, total: int, *, num_counted: int, cohort_siz
 
 def raised(section: SecAggSection, cap: int, times: int = 1) -> int:
     """Return a counted cap after sites have declined it. A 16-bit ring has few steps to spare."""
-    factor = 64 if profile_named(section.profile).ring_bits == 32 else 4
+    factor = 64 if section.ring.ring_bits == 32 else 4
     return int(min(cap * factor**times, MAX_CAP))

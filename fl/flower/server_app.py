@@ -23,7 +23,7 @@ from packaging.requirements import Requirement
 
 from fl import disclosure
 from fl.aggregation.aggregator import Aggregator
-from fl.aggregation.encoding import rounding_for
+from fl.aggregation.encoding import bytes_per_parameter, rounding_for
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.secure import Credentials
 from fl.aggregation.site_state import state_ref_for
@@ -93,6 +93,7 @@ def main(grid: Grid, context: Context) -> None:
             tables["task"],
             to_dict(config.training),
             rounding=partial(rounding_for, config, journal),
+            item_bytes=partial(bytes_per_parameter, config, journal),
             state_of=partial(state_ref_for, config, journal.state) if config._stores_at_sites else None,
             digest_of=partial(_digest, journal),
             blake3_of=lambda digest: journal.blake3_of.get(digest, ""),

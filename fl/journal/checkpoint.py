@@ -15,7 +15,7 @@ from typing import Literal, Protocol
 
 import numpy as np
 
-from fl.arrays import BLOCK, F32, ArrayFile, ArrayWriter, Layout, write_arrays
+from fl.arrays import BLOCK, F32, ArrayFile, ArrayWriter, Layout, file_header, write_arrays
 from fl.causes import Cause
 from fl.errors import JournalError, RunError
 from fl.journal import events, spool
@@ -25,9 +25,10 @@ from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
 from fl.strategies.variables import initial_values, next_values
-from fl.system.files.digests import DIGESTS, is_intact
+from fl.system.files.digests import DIGESTS, file_digest, is_intact
 from fl.system.files.hashes import MIN_BLAKE3_BYTES
 from fl.tasks.weights import integer_header
+from fl.updates.difference import DifferenceWriter, writing_difference
 from fl.updates.variables import Variable, layout_of
 
 MODEL = "model.safetensors"
@@ -37,6 +38,9 @@ VARIABLES = "site.variables"
 
 BROADCAST = "broadcast.safetensors"
 """The model followed by the variables, as sites receive them. It is derived from the checkpoint, and not part of it."""
+
+DIFFERENCE = "model.difference"
+"""In a thin run: turns the previous model into the one beside it. It is not part of the checkpoint either."""
 
 
 class BlockAggregator(Protocol):
@@ -144,6 +148,8 @@ def commit(
             writers[VARIABLES] = stack.enter_context(ArrayWriter(path, layout, durable=journal.durable))
             writers[VARIABLES].write(_next_variables(journal, number, own, model.layout, updates))
             updates = [dataclasses.replace(each, vector_P=each.vector_P[: model.layout.size]) for each in updates]
+        metadata = {**model.metadata, **(header or {})}
+        difference = _open_difference(journal, number, model.layout, metadata, stack)
         stack.enter_context(np.errstate(over="ignore", invalid="ignore"))  # the check below reports the result
         blocks = strategy.fold(
             model.layout,
@@ -154,6 +160,8 @@ def commit(
             integers=integer_header.names_in(model.metadata),
         )
         for block in blocks:
+            if difference:
+                difference.round(model.vector_P[block.start : block.start + block.model.size], block.model)
             for name, part in {MODEL: block.model, **block.state}.items():
                 if not spool.is_finite(part):
                     last_model = model.path.relative_to(journal.directory)
@@ -169,7 +177,7 @@ def commit(
                     writer = ArrayWriter(
                         path,
                         model.layout,
-                        metadata={**model.metadata, **(header or {})} if name == MODEL else None,
+                        metadata=metadata if name == MODEL else None,
                         durable=journal.durable,
                         second_digest=blake3 if name == MODEL else None,
                     )
@@ -178,6 +186,11 @@ def commit(
             for mapped in (model, *state.values()):
                 mapped.release()  # so that the old model is not resident together with the new one
         digests = {name: writer.finish() for name, writer in writers.items()}
+        if difference:
+            old_digest = journal.state.model_digest or ""
+            if blake3:
+                old_digest = journal.blake3_of.get(old_digest) or file_digest(model.path, "blake3")
+            difference.finish(old_digest, blake3.hexdigest() if blake3 else digests[MODEL])
     if metrics is None:
         metrics = mean_of_sites((update.num_examples, update.metrics) for update in received)
     model_digest = digests.pop(MODEL)
@@ -192,6 +205,20 @@ def commit(
             fold_s=round(time.perf_counter() - started, 3),
         )
     )
+
+
+def _open_difference(
+    journal: Journal, number: int, layout: Layout, metadata: Mapping[str, str], stack: contextlib.ExitStack
+) -> DifferenceWriter | None:
+    """Return the writer that rounds the next model of a thin run; ``None`` for any other."""
+    total = journal.state.round(number).sum
+    if total is None or total.thin is None:
+        return None
+    places = [statistic.where for statistic in find_running_statistics(layout, integer_header.names_in(metadata))]
+    statistics = (index for index, span in enumerate(layout.spans().values()) if span in places)
+    path = journal.round_directory(number) / DIFFERENCE
+    exact = {*total.thin.buffers, *statistics}
+    return stack.enter_context(writing_difference(path, file_header(layout, metadata), layout, exact))
 
 
 def _not_finite(name: str) -> str:
@@ -353,6 +380,7 @@ def prune(
                 (name == MODEL and is_old)
                 or (spool.is_update(name) and not keep_updates)
                 or (name.startswith("state-") and number < newest)
+                or (name == DIFFERENCE and number < newest)
                 or name.startswith("secagg-")
                 or (name == BROADCAST and not (number == newest and is_broadcasting))
             ):

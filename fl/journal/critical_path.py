@@ -35,6 +35,8 @@ class RoundPath:
     is_warm_up: bool = False
     """Whether it is the first round since the run was started or resumed, or was interrupted."""
     last_update: events.UpdateLanded | None = None
+    masked_sum: events.SumLanded | None = None
+    num_sites: int = 0
 
 
 def parts_of(steps_s: Mapping[str, float]) -> dict[str, float]:
@@ -109,7 +111,7 @@ class CriticalPath:
         self._path = self.rounds.setdefault(event.round, RoundPath())
         self._assign("other" if self._is_app else "unavailable")  # an app runs its own code between rounds
         self._opened = event
-        self._num_sites = len(event.cohort)
+        self._num_sites = self._path.num_sites = len(event.cohort)
         self._before_attempt = dict(self._path.steps_s)
         self._path.last_update = None
         self._has_restarted = False
@@ -119,6 +121,7 @@ class CriticalPath:
             case events.StageClosed() if not self._is_app:
                 self._close_stage(event)
             case events.SumLanded() if not self._is_app:
+                self._path.masked_sum = event
                 self._assign("aggregation")
             case events.RoundAbandoned():
                 self._assigned_s -= sum(self._path.steps_s.values()) - sum(self._before_attempt.values())
@@ -157,9 +160,13 @@ class CriticalPath:
         step = "undivided" if event.stage == _MASK_STAGE else "secure_stages"
         if event.each_s:
             self._assign("queue", event.waited_s - max(event.each_s.values()))
+        work_s = max(event.each_s.values(), default=event.waited_s)
+        if event.transfer_s:
+            self._assign("transfer", event.transfer_s)
+            work_s -= event.transfer_s
         has_lost_sites = event.stage != _LAST_STAGE and len(event.sites) < self._num_sites
         if has_lost_sites and event.waited_s and not self._has_restarted:
-            self._assign(step, max(event.each_s.values(), default=event.waited_s))
+            self._assign(step, work_s)
             step = "stragglers"
         self._assign(step)
         self._num_sites = len(event.sites)

@@ -71,7 +71,7 @@ OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "guarantee", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
     "local_tensors", "next_clips", "weight_cap", "transfer_s", "evaluation_rows", "failed_evaluations", "is_idle",
-    "count", "study", "studies", "operating_point",
+    "count", "study", "studies", "operating_point", "thin",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 
@@ -445,7 +445,7 @@ def encode(record: Record, previous: str) -> tuple[bytes, str]:
         value = getattr(event, name)
         if name not in optional or value:
             fields[name] = value
-        if isinstance(value, Evidence | ExternalResult | OperatingPoint | Count) or (
+        if isinstance(value, Evidence | ExternalResult | OperatingPoint | Count | events.ThinSum) or (
             isinstance(value, Tables) and name in fields
         ):
             fields[name] = to_dict(value)

@@ -267,6 +267,23 @@ class StageClosed(Event):
     sites: tuple[str, ...]
     waited_s: float = 0.0
     each_s: dict[str, float] = dataclasses.field(default_factory=dict)
+    transfer_s: float | None = None
+    """In the stage ``mask``: an estimate of the last site's download and upload, if it has waited for the model."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ThinSum:
+    """What a thin run keeps of a sum; see ``fl.aggregation.thin_rounds``."""
+
+    profile: str
+    """The round's ring."""
+    weight: int
+    """The survivors' total weight, in examples."""
+    sites_with_steps: int
+    """How many of them have enough steps in the one-byte ring."""
+    next_ranges: tuple[float, ...]
+    buffers: tuple[int, ...] = ()
+    """The positions of the tensors that the download does not round."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -296,6 +313,8 @@ class SumLanded(Event):
     """Whether the training has changed nothing at any survivor."""
     count: Count | None = None
     """The parts that only some survivors contribute to, and that a later sum may open."""
+    thin: ThinSum | None = None
+    """In a thin run: the round's ring, and what the next round's terms follow from."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -73,6 +73,7 @@ class RoundState:
         evaluated: Finished evaluations by location, ``"sites"`` or ``"centre"``.
         strategy_values: The numbers and texts in a Flower strategy's state after the round.
         declines: The causes of the attempts that sites declined; see ``fl.aggregation.declines``.
+        has_lost_contributors: Whether an attempt was abandoned because its sum might have had too few contributors.
         spent_attempt: The latest attempt that was abandoned after unmasking may have been requested; 0 if none.
         histories: For each site whose update landed after a restore, the run's ``round_offset`` then.
         evaluating_sites: Set once the round is released; see ``RunState.release_round``.
@@ -93,6 +94,7 @@ class RoundState:
     evaluated: dict[str, events.Evaluated] = dataclasses.field(default_factory=dict)
     strategy_values: dict[str, Any] = dataclasses.field(default_factory=dict)
     declines: list[Cause] = dataclasses.field(default_factory=list)
+    has_lost_contributors: bool = False
     spent_attempt: int = 0
     histories: dict[str, int] = dataclasses.field(default_factory=dict)
     evaluating_sites: tuple[str, ...] | None = None
@@ -402,6 +404,7 @@ class RunState:
         if any(closed.stage == "agree" for closed in entry.stages):
             self.spent += 1
             entry.spent_attempt = event.attempt
+        entry.has_lost_contributors |= event.cause == Cause.LOST_CONTRIBUTORS
         if event.cause in DECLINED:
             entry.declines.append(event.cause)
             self.declined_caps += event.cause in (Cause.OVER_CAP, Cause.RANGE_AND_CAP)

@@ -122,7 +122,7 @@ class PartialFile:
                 self._hash.update(memoryview(piece))
                 self.size_bytes += len(piece)
 
-    def write(self, piece: bytes) -> None:
+    def write(self, piece: bytes | memoryview) -> None:
         """Append a chunk.
 
         Raises:

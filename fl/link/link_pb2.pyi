@@ -547,6 +547,7 @@ class Transfer(_message.Message):
     DEADLINE_S_FIELD_NUMBER: _builtins.int
     IS_FLEXIBLE_FIELD_NUMBER: _builtins.int
     BASE_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
     down_bytes: _builtins.int
     """the size of the attachment"""
     up_bytes: _builtins.int
@@ -557,6 +558,10 @@ class Transfer(_message.Message):
     """whether time in the site's queue does not count towards that deadline"""
     base: _builtins.str
     """SHA-256 of the run's sent base, which the site may then download"""
+    @_builtins.property
+    def difference(self) -> Global___Difference:
+        """for the attachment, or for the envelope's prefetch"""
+
     def __init__(
         self,
         *,
@@ -565,16 +570,46 @@ class Transfer(_message.Message):
         deadline_s: _builtins.float | None = ...,
         is_flexible: _builtins.bool = ...,
         base: _builtins.str = ...,
+        difference: Global___Difference | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "deadline_s", b"deadline_s"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "deadline_s", b"deadline_s", "difference", b"difference"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "base", b"base", "deadline_s", b"deadline_s", "down_bytes", b"down_bytes", "is_flexible", b"is_flexible", "up_bytes", b"up_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s", "base", b"base", "deadline_s", b"deadline_s", "difference", b"difference", "down_bytes", b"down_bytes", "is_flexible", b"is_flexible", "up_bytes", b"up_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__deadline_s: _TypeAlias = _typing.Literal["deadline_s"]  # noqa: Y015
     _WhichOneofArgType__deadline_s: _TypeAlias = _typing.Literal["_deadline_s", b"_deadline_s"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__deadline_s) -> _WhichOneofReturnType__deadline_s | None: ...
 
 Global___Transfer: _TypeAlias = Transfer  # noqa: Y015
+
+@_typing.final
+class Difference(_message.Message):
+    """A smaller file from which a site that has an earlier model computes a later one; see fl.updates.difference."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILE_FIELD_NUMBER: _builtins.int
+    OLD_MODEL_FIELD_NUMBER: _builtins.int
+    NEW_MODEL_FIELD_NUMBER: _builtins.int
+    old_model: _builtins.str
+    """the digest of the earlier model"""
+    new_model: _builtins.str
+    @_builtins.property
+    def file(self) -> Global___FileRef: ...
+    def __init__(
+        self,
+        *,
+        file: Global___FileRef | None = ...,
+        old_model: _builtins.str = ...,
+        new_model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["file", b"file"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file", b"file", "new_model", b"new_model", "old_model", b"old_model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Difference: _TypeAlias = Difference  # noqa: Y015
 
 @_typing.final
 class ErrorDetails(_message.Message):

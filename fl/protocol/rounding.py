@@ -1,4 +1,4 @@
-"""The centre's instruction to round an update to 16 bits; ``fl.worker.error_feedback`` carries it out."""
+"""The centre's instruction to round an update to 16 bits or fewer; ``fl.worker.error_feedback`` carries it out."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Literal
 
 from fl.protocol.site_state import StateRef
 
-Encoding = Literal["bfloat16", "float16", "packed16"]
+Encoding = Literal["bfloat16", "float16", "packed16", "thin"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

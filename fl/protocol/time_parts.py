@@ -16,7 +16,7 @@ IS_RESUMED = "is_resumed"
 QUEUED_S = "queued_s"
 """In an update's report, from the centre: the part of ``waited_s`` before the site was free for the request."""
 TRANSFER_S = "transfer_s"
-"""In an evaluation's report: the wait for the model's download."""
+"""In the report of an evaluation or a masked update: the wait for the model's download."""
 
 LABELS = {
     "waiting": "waiting",

@@ -10,6 +10,8 @@ from fl.config.run_kinds import is_masked
 from fl.protocol import time_parts
 from fl.protocol.time_parts import Process
 from fl.report import formatting
+from fl.secagg.parameters import MIN_SITES
+from fl.secagg.profiles import PROFILES, THIN
 
 if TYPE_CHECKING:
     from fl.journal.critical_path import RoundPath
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 MAX_OVERHEADS = 3
 MIN_COMPRESSED_BYTES = 1 << 20
 """The transfer of a smaller update is mostly latency."""
+_THIN_STRATEGIES = ("fedavg", "fedprox", "fedavgm", "fedadam", "fedyogi", "fedadagrad")
+"""The built-in strategies that need only the mean, and have no variables."""
 
 _CAUSES = {
     "setup": "starting the task and loading its data and model",
@@ -62,13 +66,15 @@ def overheads(
     found = []
     for cause in largest:
         if weights_s[cause] >= notable_s:
-            setting, fix = _remedy(cause, paths, config) or _more_work(config)
+            setting, fix = _remedy(cause, causes_s[cause], paths, config) or _more_work(config)
             why = f"{_CAUSES[cause]} takes {formatting.seconds(causes_s[cause])} per round"
             found.append(Overhead(cause=cause, why=why, setting=setting, fix=fix))
     return tuple(found)
 
 
-def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -> tuple[str, str] | None:
+def _remedy(
+    cause: str, seconds: float, paths: Sequence[RoundPath], config: Mapping[str, Any]
+) -> tuple[str, str] | None:
     """Return the setting against a cause and its advice; ``None`` if it is already on or does not apply."""
     updates = [path.last_update for path in paths if path.last_update]
     table = config.get("round", {})
@@ -79,9 +85,8 @@ def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -
             return "num_workers", "have the task return a DataLoader with a higher num_workers, if sites have idle CPUs"
         case "batches":
             return "", "the sites need more CPUs or faster storage for this data"
-        case "transfer" if table.get("encoding") in (None, "float32"):
-            if any(update.size_bytes >= MIN_COMPRESSED_BYTES for update in updates):
-                return "round.encoding", 'set round.encoding = "bfloat16", which halves the upload'
+        case "transfer":
+            return _send_less(seconds, paths, config)
         case "evaluation" | "centre_evaluation":
             return _evaluate_less(cause, config)
         case "queue":
@@ -91,6 +96,28 @@ def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -
         case "stragglers" | "retries" | "unavailable":
             return "", "fl run report and fl server status show which sites are missing, and why"
     return None
+
+
+def _send_less(seconds: float, paths: Sequence[RoundPath], config: Mapping[str, Any]) -> tuple[str, str] | None:
+    """Return the smaller encodings that the run could use, and how many of its ``seconds`` the thin one would save."""
+    sums = [path.masked_sum for path in paths if path.masked_sum]
+    sizes = [update.size_bytes for path in paths if (update := path.last_update or path.masked_sum)]
+    if max(sizes, default=0) < MIN_COMPRESSED_BYTES or any(total.thin for total in sums):
+        return None
+    secagg = config.get("secagg")
+    is_packed = isinstance(secagg, Mapping) and secagg.get("profile") == "packed16"
+    is_halved = is_packed or config.get("round", {}).get("encoding") not in (None, "float32")
+    num_sites = max(path.num_sites for path in paths)
+    thin_advice = ""
+    strategy = config.get("strategy", {}).get("name", "fedavg")
+    if config.get("privacy") is None and strategy in _THIN_STRATEGIES and num_sites >= MIN_SITES:
+        ring = next((name for name in (THIN, "packed16") if num_sites <= PROFILES[name].max_sites), "standard")
+        saved_s = seconds * (1 - (1 + PROFILES[ring].dtype.itemsize) / (6 if is_halved else 8))
+        thin_advice = f'secagg.profile = "thin", which is lossy and would save about {formatting.seconds(saved_s)}'
+    if sums or is_halved:
+        return ("secagg.profile", f"set {thin_advice}") if thin_advice else None
+    halve = 'set round.encoding = "bfloat16", which halves the upload'
+    return "round.encoding", f"{halve}; or {thin_advice}" if thin_advice else halve
 
 
 def _keep_process(updates: Sequence[UpdateLanded], config: Mapping[str, Any]) -> tuple[str, str] | None:

@@ -210,6 +210,12 @@ class RunConfig(written.RemembersKeys):
                 "round.open_for_s lets sites train hours apart, but [secagg] needs them online at the same time",
                 hint=f"leave it out, so that a round begins when enough sites are available; or {UNMASKED_HINT}",
             )
+        if self.secagg and self.secagg.is_thin and self.privacy:
+            raise ConfigError(
+                'secagg.profile is "thin", but the noise of [privacy] needs 32 bits for each parameter',
+                hint="leave secagg.profile out",
+                key="secagg.profile",
+            )
         if self.round.encoding in ("bfloat16", "float16") and (self.secagg or self.privacy) and not self.measure:
             alternatives = f'; secagg.profile = "packed16" halves masked updates; or {UNMASKED_HINT}'
             raise ConfigError(

@@ -19,7 +19,7 @@ from fl.config.bounds import (
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
 from fl.runfile.marked_defaults import UNWRITTEN_DEADLINE, Default, DefaultInt
-from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
+from fl.secagg.profiles import AES_SUITE, SUITES, THIN, Profile, profile_named
 
 ModelPath: TypeAlias = Annotated[str, "path of a model file"]
 """Type of a setting that names a model file. The centre authorises these settings, and those of type ``Path``."""
@@ -259,7 +259,8 @@ class SecAggSection:
     """The ``[secagg]`` table: the settings of secure aggregation."""
 
     profile: str = "standard"
-    """Encoding of the masked vectors: ``standard`` (4 bytes per parameter) or ``packed16`` (2 bytes)."""
+    """Encoding of the masked vectors: ``standard`` (4 bytes per parameter) or ``packed16`` (2 bytes). ``thin``
+    sends about 1 byte per parameter in each direction from round 2 on, and is lossy."""
 
     suite: str = AES_SUITE
     """Cipher suite; the one with ChaCha20 is for processors without AES instructions."""
@@ -308,6 +309,16 @@ class SecAggSection:
         if self.suite not in SUITES:
             raise unknown("secagg.suite", self.suite, SUITES)
         check_bounds(self, "secagg.")
+
+    @property
+    def is_thin(self) -> bool:
+        """Whether the run has thin transfers."""
+        return self.profile == THIN
+
+    @property
+    def ring(self) -> Profile:
+        """The profile of the run's sums. A thin run chooses another only for its updates from round 2 on."""
+        return profile_named("standard" if self.is_thin else self.profile)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -391,6 +391,7 @@ class AggregatorSession:
             receipt=receipt,
             integers_P=integers_P,
             wide_W=self._sum.wide_W,
+            spread=self._sum.spread,
         )
         self._shares = None
 

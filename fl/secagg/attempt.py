@@ -232,7 +232,8 @@ class Attempt:
         """Derive the rounding or noise of this site's update, and the seeds of its masks."""
         state, site, config = self.state, self.identity.name, self.config
         rounding_key = None if config.terms else model.rounding_key
-        steps = steps_of(config, model.noise_key or rounding_key or self.random(32), cohort.thresholds)
+        dither_key = model.noise_key or rounding_key or self.random(32)
+        steps = steps_of(config, dither_key, cohort.thresholds)
         random = hashlib.shake_256(rounding_key).digest if rounding_key else self.random
         sid2 = session_model_id(cohort.sid, state.model)
         plus = [keys.self_seed(bytes(state.self_secret), config.suite, sid2, site)]
@@ -242,7 +243,15 @@ class Attempt:
             secret = keys.exchange(private, cohort.members[other].mask_key, other)
             # The lower id adds and the higher subtracts; a tie cannot happen (ids are distinct).
             (plus if site < other else minus).append(keys.pair_seed(secret, config.suite, sid2, site, other))
-        return Masker(config=config, steps=steps, plus=plus, minus=minus, random=random, threads=self.threads)
+        return Masker(
+            config=config,
+            steps=steps,
+            dither_key=dither_key,
+            plus=plus,
+            minus=minus,
+            random=random,
+            threads=self.threads,
+        )
 
     # ---- R3: sign the survivors, once ----
 

@@ -18,7 +18,9 @@ from fl.privacy.terms import Terms
 from fl.secagg.encoding import PROTOCOL, H
 from fl.secagg.errors import MessageError
 from fl.secagg.parameters import MIN_SITES, Thresholds, thresholds
-from fl.secagg.profiles import AES_SUITE, SUITES, WIDE_BYTES, WIDE_CLIP, Profile, profile_named
+from fl.secagg.profiles import AES_SUITE, SUITES, THIN, WIDE_BYTES, WIDE_CLIP, Profile, profile_named
+from fl.secagg.thin_terms import ThinTerms
+from fl.updates.rotation import PIECE, pieces_of
 
 MAX_BYTES = 4 << 20
 MAX_METRICS = 1 << 17
@@ -105,6 +107,9 @@ class RoundConfig:
     strict_cap: Literal[True] | None = None
     """Whether a site declines if it has more examples than ``weight_cap``."""
 
+    thin: ThinTerms | None = None
+    """Set in every round of a thin run, whichever ring ``profile`` names."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
         check_range("n_max", self.n_max, at_least=self.n_min)
@@ -135,6 +140,22 @@ class RoundConfig:
         if self.terms and self.may_be_declined:
             raise ConfigError("a private sum cannot be declined, because that would reveal a bit without noise")
         self.ring.q_max(self.n_max)  # refuse too many sites before any training
+        self._check_thin()
+
+    def _check_thin(self) -> None:
+        if self.thin and self.terms:
+            raise ConfigError("a private sum cannot be thin, because its noise needs a 32-bit ring")
+        if self.profile == THIN and not self.is_rotated:
+            raise ConfigError("the profile thin needs a range for each piece")
+        if self.thin and self.thin.ranges is not None:
+            num_pieces = sum(-(-size // PIECE) for size in self.sizes)
+            if len(self.thin.ranges) != num_pieces or self.ring.ring_bits > 16:
+                raise ConfigError(f"a rotated sum needs {num_pieces} ranges, and a ring of at most 16 bits")
+
+    @property
+    def is_rotated(self) -> bool:
+        """Whether the narrow tensors have the encoding of ``fl.secagg.thin_encoding``."""
+        return bool(self.thin and self.thin.ranges is not None)
 
     @property
     def ring(self) -> Profile:
@@ -163,6 +184,10 @@ class RoundConfig:
     @property
     def narrow_length(self) -> int:
         """Elements of a masked vector up to the end of its trailer."""
+        if self.is_rotated:
+            wide = set(self.wide or ())
+            pieces = (piece for piece in pieces_of(self.sizes) if piece.tensor not in wide)
+            return sum(piece.padded_size for piece in pieces) + self.ring.trailer
         return self.parameters - self.wide_elements + bool(self.wide) + self.ring.trailer
 
     @property

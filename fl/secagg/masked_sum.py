@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fl.arrays import F32, F64, I64
-from fl.secagg import wide_encoding
+from fl.secagg import thin_encoding, wide_encoding
 from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import pieces
 from fl.secagg.errors import UnmaskError, VectorError
@@ -39,6 +39,7 @@ class RoundSum:
         receipt: The signed transcript.
         integers_P: The exact sum, if the session's quantisation leaves integers unchanged.
         wide_W: The elements of the mean that have the wide encoding, before they are rounded to float32.
+        spread: In a thin run, the sums from which the next round's terms follow.
     """
 
     mean_P: F32
@@ -48,6 +49,7 @@ class RoundSum:
     receipt: bytes
     integers_P: I64 | None = None
     wide_W: F64 | None = None
+    spread: thin_encoding.Spread | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,14 +74,15 @@ class MaskedSum:
 
     Attributes:
         vector: The sum so far, shape ``(P + trailer,)``; ``None`` before the first.
-        wide_W: After ``unmask``, the field of that name of a ``RoundSum``.
+        wide_W, spread: After ``unmask``, the fields of these names of a ``RoundSum``.
     """
 
     def __init__(self, config: RoundConfig) -> None:
         self.vector: Vector | None = None
         self.wide_W: F64 | None = None
+        self.spread: thin_encoding.Spread | None = None
         self._config = config
-        self._side = np.zeros(side_length(config.metrics), np.uint64)
+        self._side = np.zeros(side_length(thin_encoding.side_names(config)), np.uint64)
         self._buffer: Vector | None = None
 
     def check_side(self, side: bytes) -> None:
@@ -142,9 +145,12 @@ class MaskedSum:
             raise UnmaskError("the sum of the masked vectors is missing")
         wide_encoding.add_masks(config, vector, self._side, plus, minus, threads)
         check_trailer(vector[: config.narrow_length], count, config.ring, config.n_max)
-        side = decode_side(config.metrics, self._side, count=count)
+        side = decode_side(thin_encoding.side_names(config), self._side, count=count)
+        if config.thin:
+            self.spread = thin_encoding.take_spread(config, side)
         self.vector = None
-        is_integral = not (config.terms or config.weight_cap) and {*config.clips} == {config.ring.q_max(config.n_max)}
+        is_scaled = config.terms or config.weight_cap or config.thin
+        is_integral = not is_scaled and {*config.clips} == {config.ring.q_max(config.n_max)}
         signed_P = vector[: config.parameters].view(f"i{vector.itemsize}")
         integers_P = signed_P.astype(np.int64) if is_integral else None
         if config.wide:
@@ -154,6 +160,9 @@ class MaskedSum:
     def _decode(self, sum_V: Vector, weight: float) -> F32:
         """Return the mean, in the memory of the unmasked sum if their elements have the same size."""
         config = self._config
+        if config.is_rotated:
+            wide_W = None if self.wide_W is None else self.wide_W.astype(np.float32)
+            return thin_encoding.decode(config, sum_V, weight, wide_W)
         steps = steps_of(config)
         quantise = steps[-1]
         if not isinstance(quantise, Quantise):

@@ -15,15 +15,15 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F32, I64
-from fl.secagg import clipping_flags, wide_encoding
+from fl.secagg import clipping_flags, thin_encoding, wide_encoding
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import RangeError, UpdateError, WeightError
 from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.profiles import WIDE_CLIP, Vector
-from fl.secagg.quantise import masked_form
+from fl.secagg.quantise import masked_form, with_trailer
 from fl.secagg.shamir import Random
 from fl.secagg.sidevector import encode_side, words_of
-from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, at_site
+from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, Weigh, at_site
 
 CHUNK = 1 << 21
 """C. Each chunk costs a new cipher for each mask, and its offset must be a multiple of 64 bytes."""
@@ -36,6 +36,7 @@ class Masker:
     Attributes:
         config: The proposal.
         steps: From ``steps_of``.
+        dither_key: The key with which ``steps`` round.
         plus: The seeds of the masks to add.
         minus: Those of the masks to subtract.
         random: Secret random bytes.
@@ -45,6 +46,7 @@ class Masker:
 
     config: RoundConfig
     steps: Sequence[Step]
+    dither_key: bytes = b""
     plus: Sequence[bytes]
     minus: Sequence[bytes]
     random: Random
@@ -61,12 +63,16 @@ class Masker:
         config = self.config
         if config.strict_cap and update.num_examples > config.weight_cap:
             raise WeightError(f"the site's weight exceeds the counted cap of {config.weight_cap}")
+        thin = thin_encoding.Encoder(config, Weigh(config.weight_cap).at_site(update)) if config.thin else None
+        if thin and not config.is_rotated:
+            update = thin.measure()
         parts, wide_W, values_W = wide_encoding.split(config, update)
+        quantised = self._rotated(thin, parts) if thin and config.is_rotated else self._quantised(update, parts)
         added = [Stream(seed, "vector", config.suite) for seed in self.plus]
         subtracted = [Stream(seed, "vector", config.suite) for seed in self.minus]
         offset_bytes = 0
         concealed = np.asarray(update.concealed, np.int64)
-        for sent in self._quantised(update, parts):
+        for sent in quantised:
             self._randomise(sent.vector_P, concealed - offset_bytes // sent.vector_P.itemsize)
             add_streams(sent.vector_P, added, subtracted, threads=self.threads, offset_bytes=offset_bytes)
             offset_bytes += sent.vector_P.nbytes
@@ -79,8 +85,8 @@ class Masker:
         if config.strict and (sent.clipped or (np.abs(wide_W) > WIDE_CLIP).any()):
             _check_ranges(config, update, parts)
         side = encode_side(
-            config.metrics,
-            update.metrics,
+            thin_encoding.side_names(config),
+            {**update.metrics, **thin.side_values} if thin else update.metrics,
             num_examples=update.num_examples,
             weight=sent.weight,
             clipped=sent.clipped,
@@ -98,6 +104,12 @@ class Masker:
         places = places[(places >= 0) & (places < words.size)]
         if places.size:
             words[places] = np.frombuffer(self.random(places.size * words.itemsize), words.dtype)
+
+    def _rotated(self, encoder: thin_encoding.Encoder, parts: Sequence[F32]) -> Iterator[LocalUpdate]:
+        """Like ``_quantised``, for a rotated round. Its integers are one chunk, because they are small."""
+        config = self.config
+        sent = encoder.encode(self.dither_key, shrink=thin_encoding.shrink_factor(parts, config.l2_clip))
+        yield with_trailer(sent, config.ring, config.n_max)
 
     def _quantised(self, update: LocalUpdate, parts: Sequence[F32]) -> Iterator[LocalUpdate]:
         """Yield the narrow elements as integers. The last chunk has the trailer, and the count of clipped values."""

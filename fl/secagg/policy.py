@@ -14,7 +14,7 @@ from fl.config.bounds import NonNegativeInt, Positive, PositiveInt, Range, Share
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import PolicyError
 from fl.secagg.parameters import MIN_SITES, Thresholds
-from fl.secagg.profiles import AES_SUITE, CHACHA_SUITE
+from fl.secagg.profiles import AES_SUITE, CHACHA_SUITE, THIN
 from fl.system.text import counted
 
 
@@ -49,8 +49,8 @@ class SitePolicy:
     max_dropout_fraction: Share = 1.0
     """Maximum fraction of the sites that may drop out during a session."""
 
-    profiles: tuple[str, ...] = ("standard", "packed16")
-    """Acceptable profiles."""
+    profiles: tuple[str, ...] = ("standard", "packed16", "thin")
+    """Acceptable profiles. A thin run needs all three, because some of its rounds use the wider rings."""
 
     suites: tuple[str, ...] = (AES_SUITE, CHACHA_SUITE)
     """Acceptable cipher suites."""
@@ -118,6 +118,7 @@ class SitePolicy:
             PolicyError: With the policy key, its value, and the proposed value.
         """
         self._require(config.profile in self.profiles, "profiles", config.profile)
+        self._require(config.thin is None or THIN in self.profiles, "profiles", THIN)
         self._require(config.suite in self.suites, "suites", config.suite)
         self._require(max(config.clips) <= self.max_clip, "max_clip", max(config.clips))
         self._require(config.parameters <= self.max_parameters, "max_parameters", config.parameters)

@@ -2,6 +2,7 @@
 
 ``standard`` uses 32-bit integers: 4 bytes per parameter, with an error far below float32's own. ``packed16`` uses
 16-bit integers: half the bytes, for up to 128 sites, with a rounding error that training tolerates (docs/secagg).
+``thin`` uses 8-bit integers where it can, and selects ``fl.secagg.thin_encoding`` and a download of differences.
 ``tests_only`` switches to the sparse mask graph at 12 sites with a failure bound of 2**-6, so that tests reach that
 code; a site refuses it unless its policy allows it.
 """
@@ -17,7 +18,9 @@ import numpy.typing as npt
 from fl.config import unknown
 from fl.secagg.errors import RingError
 
-Vector = npt.NDArray[np.uint32] | npt.NDArray[np.uint16]
+Vector = npt.NDArray[np.uint32] | npt.NDArray[np.uint16] | npt.NDArray[np.uint8]
+
+THIN = "thin"
 
 CANARY = 0x01234567
 AES_SUITE = "X25519-Ed25519-HKDFSHA256-AES256GCM-AES256CTR"
@@ -55,7 +58,7 @@ class Profile:
     @property
     def dtype(self) -> np.dtype[Any]:
         """The integer type of a vector, little-endian on the wire."""
-        return np.dtype("<u4") if self.ring_bits == 32 else np.dtype("<u2")
+        return np.dtype(f"<u{self.ring_bits // 8}")
 
     @property
     def largest(self) -> int:
@@ -96,6 +99,7 @@ PROFILES = {
     for profile in (
         Profile(name="standard", ring_bits=32, q_min=2**16, canaries=1),
         Profile(name="packed16", ring_bits=16, q_min=255, canaries=3),
+        Profile(name=THIN, ring_bits=8, q_min=12, canaries=7),
         Profile(name="tests_only", ring_bits=32, q_min=2**16, canaries=1, sparse_above=11, graph_bits=6),
     )
 }

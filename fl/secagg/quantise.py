@@ -63,6 +63,11 @@ def masked_form(steps: Sequence[Step], update: LocalUpdate, profile: Profile, n_
         sent = at_site(steps, update)
     except InvalidUpdateError as err:
         raise UpdateError(err.message, hint=err.hint) from err
+    return with_trailer(sent, profile, n_max)
+
+
+def with_trailer(sent: LocalUpdate, profile: Profile, n_max: int) -> LocalUpdate:
+    """Fill the last elements of a quantised update, and return it."""
     trailer = [max(1, round(sent.weight * profile.q_max(n_max))), *profile.check_values(1)]
     sent.vector_P[-profile.trailer :] = np.array([value % 2**profile.ring_bits for value in trailer], profile.dtype)
     return sent

@@ -64,7 +64,7 @@ def narrow_update(config: RoundConfig, update: LocalUpdate, parts: Sequence[F32]
     return dataclasses.replace(
         update,
         vector_P=np.concatenate(parts),
-        keep_error=(lambda error: keep(join(config, error, no_error_W))) if keep else None,
+        keep_error=(lambda errors: keep(join(config, error, no_error_W) for error in errors)) if keep else None,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy.typing as npt
@@ -17,6 +17,14 @@ class InvalidUpdateError(InputError):
     """An update is invalid: it contains NaN or infinity, or its size differs from the model's."""
 
     is_public = True
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Carried:
+    """What a site of a thin run has kept of its update in the previous round; nothing unless that was aggregated."""
+
+    error_P: Vector | None = None
+    num_examples: int = 0
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,8 +52,11 @@ class LocalUpdate:
     tensors: Sequence[tuple[Vector, Vector]] = dataclasses.field(default=(), repr=False, compare=False)
     """Optionally each tensor before and after training, for an encoding that is more precise than float32."""
 
-    keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
-    """Called with the rounding error, float32, shape ``(P,)``, to store it for error feedback."""
+    keep_error: Callable[[Iterable[Vector]], None] | None = dataclasses.field(default=None, repr=False, compare=False)
+    """Called with the consecutive parts of the rounding error, float32, to store it for error feedback."""
+
+    carried: Carried | None = dataclasses.field(default=None, repr=False, compare=False)
+    """Set in a thin run, whose encoding adds the error piece by piece."""
 
     concealed: Sequence[int] = dataclasses.field(default=(), repr=False, kw_only=True)
     """For a masked sum: the positions in the vector that are replaced by random numbers, as their sums then are."""

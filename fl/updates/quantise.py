@@ -80,7 +80,7 @@ class Quantise(Step):
                 sent_B = signed[span] * (clip / (update.weight * self.largest))
                 error_P[span] = np.clip(vector_P[span], -clip, clip) - sent_B
         if update.keep_error:
-            update.keep_error(error_P)
+            update.keep_error([error_P])
         return dataclasses.replace(update, vector_P=out, clipped=update.clipped + worker.clipped)
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:

@@ -1,7 +1,8 @@
 """16-bit compression of updates with error feedback: a site adds each round's rounding error to its next update.
 
 The sum of its updates over any number of consecutive rounds is therefore off by only one rounding. Unmasked updates are
-rounded to ``round.encoding`` here; masked ones are rounded by the ``packed16`` profile (``fl.updates.quantise``).
+rounded to ``round.encoding`` here; masked ones are rounded by the ``packed16`` profile (``fl.updates.quantise``),
+or by ``thin`` (``fl.secagg.thin_encoding``).
 
 ``fl.worker.worker`` calls this module. Each round's error is the file ``<round>.safetensors`` in the site's store.
 It is as large as the model, so it is written block by block instead of being staged with the task's state. A site reads
@@ -15,17 +16,21 @@ Shape letters: P parameters, B elements of a block.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
+import json
 import mmap
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import numpy as np
 
 from fl.arrays import F32, Arrays, Layout, file_header, named_blocks
 from fl.protocol.rounding import Rounding
 from fl.updates import LocalUpdate
+from fl.updates.base import Carried
 from fl.updates.half_precision import HalfArrays, narrow, widen
 from fl.worker import state_space
 from fl.worker.state_store import Content, StateStore, reset_warning, run_key
@@ -33,6 +38,9 @@ from fl.worker.state_store import Content, StateStore, reset_warning, run_key
 FILE = re.compile(r"([0-9]+)\.safetensors")
 _HISTORY = "history"
 """The key in a file's metadata with ``StateRef.present_history``, unless that is 0."""
+_EXAMPLES = "examples"
+"""The key with the update's number of examples, in a thin run."""
+_MAX_HEADER_BYTES = 1024
 
 
 def previous_key(rounding: Rounding) -> str:
@@ -77,7 +85,7 @@ class ErrorFeedback:
     def compress(self, update: Arrays) -> Arrays:
         """Round an unmasked update to 16 bits, and store the rounding error."""
         kind, layout = self._rounding.encoding, Layout.of(update)
-        if kind == "packed16":
+        if kind == "packed16" or kind == "thin":  # narrows the type
             return update
         bits_P = np.empty(layout.size, np.uint16)
         content, previous_P = self._previous_error()
@@ -98,11 +106,14 @@ class ErrorFeedback:
 
     def apply_error_feedback(self, update: LocalUpdate) -> LocalUpdate:
         """Add the previous error to an update that will be masked; quantisation then stores the new error."""
-        _, previous_P = self._previous_error()
+        content, previous_P = self._previous_error()
+        size = update.vector_P.size
+        if self._rounding.encoding == "thin":
+            carried = Carried(error_P=previous_P, num_examples=_examples_in(content) if content else 0)
+            keep_error = partial(self._write, size, num_examples=update.num_examples)
+            return dataclasses.replace(update, carried=carried, keep_error=keep_error)
         vector_P = update.vector_P if previous_P is None else update.vector_P + previous_P
-        return dataclasses.replace(
-            update, vector_P=vector_P, keep_error=lambda error_P: self._write(error_P.size, [error_P])
-        )
+        return dataclasses.replace(update, vector_P=vector_P, keep_error=partial(self._write, size))
 
     def _previous_error(self) -> tuple[Content | None, F32 | None]:
         """Return the previous round's file and its vector, if the error is fed back and intact."""
@@ -112,11 +123,12 @@ class ErrorFeedback:
             return None, None
         header_bytes = 8 + int.from_bytes(content[:8], "little")
         size = max(0, len(content) - header_bytes) // 4
-        if content[:header_bytes] not in (_header(size, previous.history), _header(size, 0)):
+        num_examples = _examples_in(content)
+        if content[:header_bytes] not in [_header(size, history, num_examples) for history in (previous.history, 0)]:
             return None, None
         return content, np.frombuffer(content, "<f4", size, header_bytes)
 
-    def _write(self, size: int, blocks: Iterable[F32]) -> None:
+    def _write(self, size: int, blocks: Iterable[F32], *, num_examples: int = 0) -> None:
         rounding = self._rounding
         prefix = run_key(rounding.run)
         num_earlier = 1  # a repetition of this request reads the previous round's file again
@@ -127,10 +139,19 @@ class ErrorFeedback:
             number = round_of(key)
             if number is not None and number < rounding.round - num_earlier:
                 self._store.delete(key)
-        header = _header(size, rounding.previous.present_history)
+        header = _header(size, rounding.previous.present_history, num_examples)
         chunks = (np.ascontiguousarray(block, "<f4").view(np.uint8).data for block in blocks)
         self._store.write(f"{prefix}/{rounding.round}.safetensors", itertools.chain([header], chunks))
 
 
-def _header(size: int, history: int) -> bytes:
-    return file_header(Layout((("error", (size,)),)), {_HISTORY: str(history)} if history else {})
+def _header(size: int, history: int, num_examples: int) -> bytes:
+    values = {_HISTORY: history, _EXAMPLES: num_examples}
+    return file_header(Layout((("error", (size,)),)), {key: str(value) for key, value in values.items() if value})
+
+
+def _examples_in(content: Content) -> int:
+    """Return the number of examples in a file's header; 0 if it has none, or is damaged."""
+    header_bytes = min(int.from_bytes(content[:8], "little"), _MAX_HEADER_BYTES)
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        return int(json.loads(bytes(content[8 : 8 + header_bytes]))["__metadata__"][_EXAMPLES])
+    return 0

@@ -213,8 +213,9 @@ def _public_rounding_key(request: Request, site: str) -> bytes:
 
 
 def _check_layout(config: RoundConfig, layout: Layout) -> None:
-    # With sizes of its choice, the centre could make a decline depend on any single element.
-    if config.may_be_declined and config.sizes != tuple(math.prod(shape) for _, shape in layout.entries):
+    # With sizes of its choice, the centre could make a decline or a mean square depend on any single element.
+    depends_on_sizes = config.may_be_declined or config.thin
+    if depends_on_sizes and config.sizes != tuple(math.prod(shape) for _, shape in layout.entries):
         raise ModelMismatchError(
             "the global model's tensors differ from those in the configuration", code="layout_differs"
         )

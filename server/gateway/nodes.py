@@ -154,8 +154,8 @@ class Node:
         Raises:
             RefusedError: If the message does not name the file, and the node was not sent it as a prefetch either.
         """
-        for run_id, prefetch in self.mailbox.prefetches.items():
-            if prefetch == digest:
+        for run_id, prefetches in self.mailbox.prefetches.items():
+            if digest in prefetches:
                 return run_id
         message = self.unanswered(message_id)
         if not digest or digest not in (*message.downloads, message.envelope.transfer.base):

@@ -26,6 +26,7 @@ from simulations.engine.site_stores import SiteStores
 from simulations.engine.task_errors import SiteErrors
 from simulations.engine.work import Executor, Model, ReplyWithState, SimulatedJob
 from simulations.world.clock import VirtualTime
+from simulations.world.downloads import ThinDownloads
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +92,8 @@ class SimulatedSites:
         time: The virtual clock. Without it, replies arrive as soon as they are computed.
         count_late: Whether late updates count, and so have to be computed.
         amend: Overrides keys of the sites' task; see ``fl.protocol.port.Amendable``.
-        halves: Whether updates use 16 bits per parameter.
+        item_bytes: Returns the bytes per parameter of the update that a request asks for.
+        downloads: The sizes of the downloads, in a thin run.
         stores: The sites' state, if they keep any.
     """
 
@@ -104,10 +106,12 @@ class SimulatedSites:
         *,
         count_late: bool = False,
         amend: Callable[[Mapping[str, Any]], None] | None = None,
-        halves: bool = False,
+        item_bytes: Callable[[Request], int] = lambda request: 4,
+        downloads: ThinDownloads | None = None,
         stores: SiteStores | None = None,
     ) -> None:
-        self.amend, self._halves, self._stores = amend, halves, stores
+        self.amend, self._item_bytes, self._stores = amend, item_bytes, stores
+        self._downloads = downloads
         self.world, self._time, self._count_late = world, time, count_late
         self._sequential, self._choose = sequential, choose
         self._chosen: Executor | None = None
@@ -148,7 +152,7 @@ class SimulatedSites:
         self._model = Model(model.layout, model.vector_P.copy()) if model else None
         down_bytes = self._model.layout.size_bytes if self._model else 0
         up_bytes = down_bytes if request.phase == "train" or request.stage == "mask" else 0
-        up_bytes //= 2 if self._halves else 1
+        up_bytes = up_bytes // 4 * self._item_bytes(request)
         payloads = payloads or {}
         if request.stage == "forget":  # the engine expects no reply
             jobs = [SimulatedJob(self.world.site(site), request, payloads.get(site, b"")) for site in sites]
@@ -157,10 +161,11 @@ class SimulatedSites:
         pending = []
         for site in sites:
             payload = payloads.get(site, b"")
+            model_bytes = self._downloads.size_bytes(site, model) if self._downloads and model else down_bytes
             trip = self.world.trip(
                 site,
                 request,
-                down_bytes=down_bytes + len(payload),
+                down_bytes=model_bytes + len(payload),
                 up_bytes=up_bytes,
                 now_s=self._now_s,
             )

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -171,6 +172,38 @@ def test_state_and_error_feedback_work_with_secure_aggregation(centre, tmp_path)
     state = finish(centre, start(centre, tmp_path, 3, secagg=secagg, round={"quorum": 3}))
     assert [stored_history(centre, site, state) for site in SITES] == [[1, 2, 3]] * 3
     assert not [warning for found in state.data_warnings.values() for warning in found if "missing" in warning]
+
+
+def test_a_thin_run_sends_two_bytes_and_gives_the_model_of_the_simulation_across_kills(centre, tmp_path):
+    site_home, holds = centre.folder / LOCAL, (4, 5)
+    for reached in site_home.glob("reached-*"):
+        reached.unlink()
+    for number in holds:
+        (site_home / f"hold-{number}").touch()
+    task = {"name": "stateful_task:History", "network": "mlp", "hidden": 16_000}  # large enough for BLAKE3
+    secagg = {"profile": "thin", "stage_deadline_s": 300.0}
+    journal = start(centre, tmp_path, 6, task=task, secagg=secagg, round={"quorum": 3})
+    for number in holds:
+        centre.wait((site_home / f"reached-{number}").exists, f"round {number}", timeout_s=400)
+        if number == 4:
+            kill(centre, centre.home.path, "flwr-serverapp")
+        else:
+            kill(centre, site_home)
+        (site_home / f"hold-{number}").unlink()
+    state = finish(centre, journal)
+
+    sums = [state.round(number).sum for number in range(2, 7)]
+    assert [(total.thin.profile, total.attempt > 1) for total in sums] == [("thin", n in holds) for n in range(2, 7)]
+    for site in SITES:
+        log = "".join(path.read_text() for path in (centre.folder / site).rglob("link.log"))
+        downloads = re.findall(r"downloaded the (difference of the )?model \S+, (\d{7,}) bytes", log)
+        differences = [int(size) for is_difference, size in downloads if is_difference]
+        assert len(differences) == 6, downloads  # the last is for the final evaluation
+        assert len(downloads) == 7 + (site == LOCAL), downloads  # a restarted site verifies its cached model
+        assert max(differences) + sums[0].size_bytes <= 2.1 * state.initialised.parameters
+    proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
+    assert proved.returncode == 0, proved.stdout + proved.stderr
+    assert json.loads(proved.stdout)["is_same"]
 
 
 def test_a_private_answer_is_stored_at_the_site_wherever_its_task_ran(centre, tmp_path):

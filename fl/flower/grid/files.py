@@ -20,6 +20,7 @@ import numpy as np
 
 from fl.arrays import ITEM_BYTES, ArrayFile, Arrays, ArrayWriter, FileArrays, Layout, flat_blocks, write_arrays
 from fl.errors import JournalError
+from fl.link import link_pb2 as link
 from fl.link.files import MIN_SPARE_BYTES, SPARE
 from fl.protocol.port import Reply
 from fl.protocol.rounding import Rounding
@@ -29,6 +30,7 @@ from fl.system.files.digests import Algorithm, file_digest
 from fl.system.files.file_errors import writing
 from fl.system.files.hashes import algorithm_of
 from fl.tasks.weights import sent_base
+from fl.updates import difference
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore
@@ -44,6 +46,7 @@ class ServerBlobStore:
         self._directory: Path | None = None
         self._digests: dict[Path, str] = {}
         self._published: set[str] = set()
+        self._differences: dict[str, link.Difference] = {}
 
     def offer(self, directory: Path, model: ArrayFile, in_use: Collection[str], digest: str = "") -> str:
         """Publish a model for download, by hard link if possible.
@@ -70,10 +73,29 @@ class ServerBlobStore:
             for old in self._published.difference(in_use, [digest]):
                 (directory / old).unlink(missing_ok=True)
                 self._published.remove(old)
+                if old_difference := self._differences.pop(old, None):
+                    (directory / old_difference.file.digest).unlink(missing_ok=True)
             if not destination.exists():
                 link_or_copy(model.path, destination)
         self._published.add(digest)
         return digest
+
+    def offer_difference(self, directory: Path, path: Path, model_digest: str) -> link.Difference | None:
+        """Publish a model's difference for as long as the model; ``None`` if the file is missing or for another model.
+
+        Raises:
+            StorageError: If the write fails.
+        """
+        if model_digest not in self._differences:
+            digests = difference.digests_in(path)
+            if digests is None or digests[1] != model_digest:
+                return None
+            file = link.FileRef(digest=file_digest(path, algorithm_of(model_digest)), size_bytes=path.stat().st_size)
+            with writing(directory / file.digest):
+                if not (directory / file.digest).exists():
+                    link_or_copy(path, directory / file.digest)
+            self._differences[model_digest] = link.Difference(file=file, old_model=digests[0], new_model=model_digest)
+        return self._differences[model_digest]
 
     def offer_base(self, directory: Path, archive: Path, digest: str) -> None:
         """Publish a sent base until ``close``; raises ``StorageError`` if the write fails."""
@@ -186,7 +208,7 @@ def state_store() -> DirectoryStore | None:
 
 
 def rounder(rounding: Rounding | None) -> ErrorFeedback | None:
-    """Return the encoder for the requested 16-bit format, with this site's stored error feedback."""
+    """Return the encoder for the requested format, with this site's stored error feedback."""
     store = state_store()
     return ErrorFeedback(rounding, store, keeps_history=True) if rounding and store else None
 

@@ -34,6 +34,7 @@ from fl.flower.grid.replies import Reply as GridReply
 from fl.flower.wire import deadlines
 from fl.flower.wire.messages import FAILURES, file_named, reason_of, with_file
 from fl.flower.wire.objects import ReplyLostError
+from fl.journal.checkpoint import DIFFERENCE
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol import revocation
@@ -97,6 +98,7 @@ class GridSites:
         task: The ``[task]`` table, sent with each request.
         training: The ``[training]`` table, sent with each request.
         rounding: Returns how a site should round its update for a request.
+        item_bytes: Returns the bytes per parameter of the update that a request asks for.
         digest_of: Returns the SHA-256 of a model file, or an empty string if it must be computed.
         blake3_of: Likewise returns the BLAKE3 of the file with a SHA-256.
         deadline_of: Returns when the reply to a request is due; ``None`` for Flower's default TTL.
@@ -118,6 +120,7 @@ class GridSites:
         training: dict[str, Any],
         *,
         rounding: Callable[[str, Request], Rounding | None] = lambda site, request: None,
+        item_bytes: Callable[[Request], int] = lambda request: 4,
         digest_of: Callable[[Path], str] = lambda path: "",
         blake3_of: Callable[[str], str] = lambda digest: "",
         deadline_of: Callable[[Request], Deadline | None] = lambda request: None,
@@ -132,6 +135,7 @@ class GridSites:
         self._awaits_room = awaits_room
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding = rounding
+        self._item_bytes = item_bytes
         self._deadline_of = deadline_of
         self._model_names = ModelNames(digest_of, blake3_of)
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
@@ -207,8 +211,10 @@ class GridSites:
         if not reachable:
             return
         messages = self._messages(reachable, sent, model)
-        transfer = self._transfer(request, model, reachable[0])
+        transfer = self._transfer(request, model)
         announced = self._announce(prefetch) if prefetch else None
+        if difference := self._difference(prefetch or sent.model):
+            transfer.difference.CopyFrom(difference)
         ids = self.grid.push_messages(messages, prefetch=announced, resend=self._message_to_resend, transfer=transfer)
         for site, message, message_id in zip(reachable, messages, ids, strict=True):
             if message_id:
@@ -221,6 +227,15 @@ class GridSites:
         with ArrayFile(model) as file:
             digest = self._publish(file)
         return link.FileRef(digest=digest, size_bytes=model.stat().st_size)
+
+    def _difference(self, model: Path | None) -> link.Difference | None:
+        """Publish the difference from the previous model, if a thin run has one for a model that is published."""
+        if model is None or not (path := model.with_name(DIFFERENCE)).exists():
+            return None
+        if model.stat().st_size <= INLINE_FILE_BYTES:
+            return None
+        with ArrayFile(model) as file:
+            return self._blob_store.offer_difference(self.grid.directory, path, self._model_names.of(file))
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
         """Yield the replies that are ready, one at a time, waiting up to ``timeout_s`` for the first."""
@@ -337,12 +352,12 @@ class GridSites:
             )
         return messages
 
-    def _transfer(self, request: Request, model: ArrayFile | None, site: str) -> link.Transfer:
+    def _transfer(self, request: Request, model: ArrayFile | None) -> link.Transfer:
         """Describe a request's files, so that a site can refuse a transfer that does not fit or would end too late."""
         transfer = link.Transfer(base=self._base.description.digest if self._base else "")
         if model is None:
             return transfer
-        transfer.down_bytes, transfer.up_bytes = self._sizes(request, model, site)
+        transfer.down_bytes, transfer.up_bytes = self._sizes(request, model)
         deadline = self._deadline_of(request)
         if deadline and deadline.is_final:
             transfer.deadline_s = math.ceil(deadline.seconds)
@@ -351,7 +366,7 @@ class GridSites:
 
     def _check_capacity(self, request: Request, model: ArrayFile, sites: Sequence[str]) -> None:
         """Check that the centre can store the updates."""
-        _, up_bytes = self._sizes(request, model, sites[0])
+        _, up_bytes = self._sizes(request, model)
         if up_bytes:
             capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
             directory = self.grid.directory.parent
@@ -367,12 +382,12 @@ class GridSites:
         self._blob_store.offer(self.grid.directory, model, in_use, digest)
         return digest
 
-    def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:
+    def _sizes(self, request: Request, model: ArrayFile) -> tuple[int, int]:
         """Return the sizes in bytes of the model file and of the expected update."""
         size = model.path.stat().st_size
         if not asks_for_update(request):
             return size, 0
-        return size, size - (2 * model.layout.size if self._rounding(site, request) else 0)
+        return size, size - (4 - self._item_bytes(request)) * model.layout.size
 
     def _message_to_resend(self, message_id: str, error: Error) -> Message | None:
         """Rebuild a lost message, unless the engine has moved on to another request or the site is offline."""

@@ -94,6 +94,12 @@ class SecAggWorkflow:
         self._answers, self._spent = 0, ""
         self.grid, self._masking = grid, SecureAggregator(credentials)
         self.section = section or SecAggSection()
+        if self.section.is_thin:
+            raise ConfigError(
+                'the profile "thin" needs a run file, because a Flower app sends its models itself',
+                hint='use profile="packed16"',
+                key="secagg.profile",
+            )
         if self.section.metrics is not SecAggSection().metrics:  # written, although it may equal the default
             self.section = dataclasses.replace(self.section, only_listed=True)
         if self.section.count_rows is None and not is_written(self.section.weight_cap):

@@ -60,7 +60,9 @@ class DirectMessage:
     @property
     def downloads(self) -> list[str]:
         """Digests of the files that the message names."""
-        named = (self.head.attachment, self.envelope.object_file.digest, self.envelope.prefetch.digest)
+        envelope = self.envelope
+        difference = envelope.transfer.difference.file
+        named = (self.head.attachment, envelope.object_file.digest, envelope.prefetch.digest, difference.digest)
         return [digest for digest in named if digest]
 
 
@@ -91,8 +93,8 @@ class Mailbox:
     settlements: dict[str, link.Settlement] = dataclasses.field(default_factory=dict)
     """Settlements that have not been sent yet."""
     ended_runs: deque[int] = dataclasses.field(default_factory=lambda: deque(maxlen=MAX_ENDED_RUNS))
-    prefetches: dict[int, str] = dataclasses.field(default_factory=dict)
-    """For each run, the digest of the latest ``prefetch`` file that was sent to the node."""
+    prefetches: dict[int, list[str]] = dataclasses.field(default_factory=dict)
+    """For each run, the digests of the latest ``prefetch`` file that was sent to the node, and of any difference."""
     inline_bytes: int = 0
     """The largest file that the site accepts inside an envelope."""
     last_attachment: str = ""

@@ -329,7 +329,7 @@ class Router:
                 return message
 
     def _add_inline_files(self, mailbox: Mailbox, message: DirectMessage, envelope: link.Envelope) -> None:
-        cached = ("", mailbox.last_attachment, mailbox.prefetches.get(message.run_id))
+        cached = ("", mailbox.last_attachment, *mailbox.prefetches.get(message.run_id, ()))
         for digest in (message.head.attachment, envelope.object_file.digest):
             if mailbox.inline_bytes and digest not in cached:
                 content = self._files.read_inline(message.run_id, digest, mailbox.inline_bytes)
@@ -345,7 +345,8 @@ class Router:
         mailbox.in_flight.add(message.message_id)
         self._runs[message.run_id].mailboxes.add(mailbox)
         if digest := message.envelope.prefetch.digest:
-            mailbox.prefetches[message.run_id] = digest
+            difference = message.envelope.transfer.difference.file.digest
+            mailbox.prefetches[message.run_id] = [digest, difference] if difference else [digest]
 
     def _accept(self, node: Node, message: DirectMessage, head: metadata.Head, reply: link.Envelope) -> None:
         try:

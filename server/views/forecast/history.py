@@ -164,7 +164,7 @@ class _Reader:
             elif reply.phase in ("train", "secagg") and reply.waited_s:
                 training[reply.round].append(reply)
                 if reply.size_bytes and not history.model_bytes:
-                    history.model_bytes = reply.size_bytes * (2 if encoding_of(past.config) else 1)
+                    history.model_bytes = reply.size_bytes * 4 // _item_bytes(past.config, reply.round)
         has_warm_up = len(rounds) > 2 and rounds[0].number == 1 and not past.config.secagg
         for entry in reversed(rounds[has_warm_up:]):
             if past.config.secagg:
@@ -337,3 +337,10 @@ def _warm_up_s(replies: dict[int, list[Any]]) -> float:
     first = [reply for reply in replies[1] if reply.outcome == "landed" and reply.site in later_s]
     usual_s = max((statistics.median(later_s[reply.site]) for reply in first), default=0.0)
     return max(0.0, max((reply.waited_s for reply in first), default=0.0) - usual_s)
+
+
+def _item_bytes(config: RunConfig, number: int) -> int:
+    """Return the usual bytes per parameter of a round's updates."""
+    if encoding_of(config) == "thin":
+        return 4 if number == 1 else 1
+    return 2 if encoding_of(config) else 4

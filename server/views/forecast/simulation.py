@@ -24,6 +24,7 @@ from fl.config import share_or_count
 from fl.runfile import RunConfig
 from fl.runfile.timeouts import Timeouts
 from fl.secagg.parameters import MIN_SITES
+from fl.secagg.profiles import PROFILES, THIN
 from server.views.forecast.availability import Budgets, Candidate, Floats, Windows
 from server.views.forecast.history import History, is_due
 
@@ -98,8 +99,13 @@ class Simulation:
         self._config, self._history, self._gpu_s_S, self._num_sites = config, history, gpu_s_S, len(sites)
         self._training, self._evaluation = _Pool(sites, history.samples), _Pool(sites, history.evaluation_s)
         self._is_censored_S = np.array([site.site in history.censored_sites for site in sites])
+        self._download_bytes = history.model_bytes
         self._update_bytes = history.model_bytes / (2 if encoding_of(config) else 1)
-        self._round_bytes = history.model_bytes + self._update_bytes
+        cohort_size = share_or_count(config.round.cohort, len(sites))
+        if encoding_of(config) == THIN and cohort_size >= len(sites):  # a sampled site rarely has the previous model
+            self._download_bytes /= 4
+            self._update_bytes /= 2 if cohort_size <= PROFILES[THIN].max_sites else 1
+        self._round_bytes = self._download_bytes + self._update_bytes
         self._recovery_s = statistics.median(history.secure_recovery_s or [0.0])
         self._steps_left = 0.0
         self._rng = np.random.default_rng(0)  # the same question gets the same answer
@@ -137,7 +143,7 @@ class Simulation:
 
     def _step(self, trial: Trial, now_s: float, done: int, stride: int, slowest_s: list[float]) -> tuple[float, int]:
         """Simulate one round, let it stand for up to ``stride`` rounds, and return the new time and their number."""
-        config, model_bytes = self._config, self._history.model_bytes
+        config, model_bytes = self._config, self._download_bytes
         deadline_s = cohort.deadline_after_s(config.round, reversed(slowest_s))
         now_s, opens_S, cause_S, stable_until_s = self._await_sites(trial, now_s, deadline_s)
         is_available_S = opens_S <= now_s + (config.round.open_for_s or 0.0)

@@ -7,6 +7,7 @@ import hashlib
 import os
 import random
 
+import numpy as np
 import pytest
 
 from edge.connection import limits
@@ -15,10 +16,11 @@ from edge.link import show
 from edge.spool.datagrams import NotificationSocket
 from fl.flower.wire import deadlines
 from fl.link.files import DamagedError
-from fl.link.link_pb2 import Settlement
+from fl.link.link_pb2 import Difference, FileRef, Settlement
+from tests.fl.updates.test_difference import transfer
 from tests.support.link.direct_centre import answer, arrived, id_of
 from tests.support.link.file_centre import FileCentre
-from tests.support.link.fleet_centre import object_id
+from tests.support.link.fleet_centre import RUN, object_id
 from tests.support.link.wires import Line
 from tests.support.link.world import link, until, world
 
@@ -296,3 +298,34 @@ def test_a_full_disk_during_a_download_is_reported_without_a_path(tmp_path, monk
     write = os.write
     monkeypatch.setattr(os, "write", full)
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("fault", ["", "lacks the old model", "wrong values", "malformed", "withdrawn"])
+def test_a_model_is_computed_from_its_difference_or_else_downloaded_whole(tmp_path, fault):
+    old, new = np.random.default_rng(1).normal(size=(2, MIB // 4)).astype(np.float32)
+    content, old_file, new_file, _ = transfer([old.size], old, new)
+    content = {"wrong values": content[:9000] + bytes(50) + content[9050:], "malformed": content[:9000]}.get(
+        fault, content
+    )
+    name, old_name, new_name = (hashlib.sha256(it).hexdigest() for it in (content, old_file, new_file))
+
+    async def scenario():
+        centre = FileCentre(tmp_path / "files")
+        async with world(tmp_path, centre=centre) as it:
+            if fault != "lacks the old model":
+                await centre.deliver_model(old_file)
+                await until((it.home.files / old_name).exists)
+            before = centre.counters.total.down_bytes
+            message = centre.model_message(new_file)
+            file = FileRef(digest=name, size_bytes=len(content))
+            message.transfer.difference.CopyFrom(Difference(file=file, old_model=old_name, new_model=new_name))
+            if fault != "withdrawn":
+                (centre.files.directory / str(RUN) / name).write_bytes(content)
+            await centre.send(message=message)
+            await until((it.home.files / new_name).exists)
+            assert (it.home.files / new_name).read_bytes() == new_file
+            await until(lambda: not list(it.home.files.glob(f"{name}*")))
+            return centre.counters.total.down_bytes - before
+
+    is_fetched = fault not in ("lacks the old model", "withdrawn")
+    assert asyncio.run(scenario()) == len(content) * is_fetched + len(new_file) * bool(fault)

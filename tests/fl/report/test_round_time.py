@@ -8,7 +8,7 @@ import pytest
 
 from fl.journal import events
 from fl.journal.critical_path import CriticalPath, RoundPath, parts_of
-from fl.report import advice, export
+from fl.report import advice, export, formatting
 from fl.report.facts.gather import gather
 from fl.report.overheads import overheads
 from fl.report.render.page import render
@@ -201,3 +201,25 @@ def test_the_parts_of_any_run_add_up_to_its_time(kind):
         downtime_s = sum(isinstance(event, events.RunStarted) for event in run[first:last])
         total_s = sum(sum(parts_of(entry.steps_s).values()) for entry in path.rounds.values())
         assert total_s == pytest.approx(last - first - downtime_s)
+
+
+@pytest.mark.parametrize(
+    ("config", "sites", "saved_s"),
+    [
+        ({"secagg": {}}, 3, 30),
+        ({"secagg": {}}, 11, 25),
+        ({"secagg": {"profile": "packed16"}}, 10, 40 * 2 / 3),
+        ({"secagg": {}, "privacy": {}}, 3, None),
+        ({"secagg": {}, "strategy": {"name": "scaffold"}}, 3, None),
+    ],
+)
+def test_a_masked_run_whose_transfers_dominate_says_what_thin_transfers_would_save(config, sites, saved_s):
+    path = CriticalPath()
+    path.apply(0, dataclasses.replace(opened(), cohort=tuple(map(str, range(sites)))))
+    path.apply(45, events.StageClosed(round=1, attempt=1, stage="mask", sites=(), transfer_s=40.0))
+    fields = {"survivors": (), "dropped": (), "digest": "", "receipt_digest": "", "num_examples": 1, "metrics": {}}
+    path.apply(45, events.SumLanded(round=1, attempt=1, clipped=0, size_bytes=10**8, waited_s=45.0, **fields))
+    assert path.rounds[1].steps_s == {"transfer": 40, "undivided": 5}
+    (found,) = overheads(path.rounds[1].steps_s, [path.rounds[1]], config)
+    assert (found.setting == "secagg.profile") == bool(saved_s)
+    assert not saved_s or found.fix.endswith(formatting.seconds(saved_s))
