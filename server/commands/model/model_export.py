@@ -15,6 +15,8 @@ from fl import console
 from fl.commands.options import AsJson
 from fl.errors import ConfigError, StorageError
 from fl.system.files.file_errors import writing
+from fl.system.machine import memory
+from fl.system.processes.fork_server import skip_torch_finalizers
 from server.commands import completion
 from server.commands.options import Centre, connected
 
@@ -68,6 +70,9 @@ def export(
     The file is verified against the task's evaluation. A journal directory needs no centre. A script's own export can
     also write a Keras file or a PEFT adapter.
     """
+    memory.raise_gc_threshold()
+    if code is None:
+        memory.skip_gc_at_exit()
     from fl.workflows import export as workflow
 
     if out.is_dir():
@@ -84,6 +89,7 @@ def export(
             return
         with console.busy(f"exporting {source}"):
             exported = workflow.export(trained, out, options)
+    skip_torch_finalizers()
     if not exported.is_preprocessing_verified:
         console.warn("the task's serving module has no examples, so its preprocessing was not compared with evaluation")
     lineage = exported.manifest.lineage
