@@ -12,7 +12,6 @@ from fl.config.task_specs import spec_of
 from fl.errors import FLError
 from fl.report.formatting import names
 from fl.system.files import state_directory
-from fl.workflows import standardisation
 
 
 def scaling_warning(config: Mapping[str, Any], *, is_tabular: bool = False) -> str | None:
@@ -47,6 +46,8 @@ def _inherited(model: str | None) -> Mapping[str, Any]:
     """Return the keys of ``[task]`` that a warm start inherits from its initial model."""
     if not model:
         return {}
+    from fl.workflows import standardisation  # it imports all queries, which every submission would wait for
+
     try:
         with ArrayFile(Path(state_directory.expand(model))) as file:
             return standardisation.of_model(file)

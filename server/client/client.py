@@ -52,6 +52,26 @@ UPLOAD_TIMEOUT_S = 300.0
 """The centre syncs an artifact of up to 2 GiB to disk before it responds."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class SiteHours:
+    """A site's labels and training windows, as in ``views.fleet.SiteRow``."""
+
+    id: str
+    labels: Mapping[str, str]
+    hours: tuple[tuple[float, float], ...] | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _SiteHoursItems:
+    items: list[SiteHours]
+    next: str | None
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _SiteHoursPage:
+    sites: _SiteHoursItems
+
+
 class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethods, PipelineMethods):
     """A connection to the control plane.
 
@@ -62,6 +82,9 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         name: The host name in the server certificate, if it differs from the URL's.
         proxy: An HTTP proxy's URL, or ``environment`` for ``HTTPS_PROXY``, ``NO_PROXY`` and ``SSL_CERT_FILE``.
     """
+
+    home: Path | None = None
+    """The centre's state directory, if the client was created from it."""
 
     @classmethod
     def of_home(cls, home: Path | str, *, at: str | None = None) -> Self:
@@ -90,6 +113,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         except (OSError, ValueError, KeyError) as err:
             raise UnreachableError(f"cannot read {home / CONTROL}: {err}") from err
         client._rediscover = functools.partial(cls.of_home, home, at=at)
+        client.home = home.absolute()
         return client
 
     @classmethod
@@ -124,6 +148,16 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
     def fleet(self, **wanted: Unpack[SiteQuery]) -> views.fleet.Fleet:
         """Return one page of sites; keyword arguments are the query parameters of ``/sites``."""
         return self._get(views.fleet.Fleet, "/sites", **wanted)
+
+    def site_hours(self) -> list[SiteHours]:
+        """Return all active sites, without the half second that ``fleet`` needs to import its result types."""
+        sites: list[SiteHours] = []
+        after: str | None = ""
+        while after is not None:
+            page = self._get(_SiteHoursPage, "/sites", state="active", after=after).sites
+            sites += page.items
+            after = page.next
+        return sites
 
     def site(self, site: str) -> views.fleet.SiteDetail:
         """Return the details of a site."""
@@ -219,6 +253,8 @@ class Event:
     topic: str
     """Special topics: ``again`` (events were missed), ``alive`` (keep-alive), ``away`` (connection lost)."""
     facts: Mapping[str, Any]
+    ends_batch: bool = True
+    """False if the centre has sent another event together with this one."""
 
 
 def _parse_events(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
@@ -235,5 +271,5 @@ def _parse_events(lines: Iterator[str]) -> Iterator[tuple[str, Event]]:
             case "data":
                 data += value
             case "" if not line:
-                yield number, Event(topic, json.loads(data)) if data else Event("alive", {})
+                yield number, Event(topic, json.loads(data), bool(number)) if data else Event("alive", {})
                 number, topic, data = "", "message", ""

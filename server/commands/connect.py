@@ -18,6 +18,7 @@ import typer
 from fl.config import remembered_login
 from fl.errors import ConfigError, UnreachableError
 from fl.system.files import check_exists
+from fl.system.processes import fork_server
 from server.home import DEFAULT, VARIABLE
 from server.processes import discovery
 
@@ -98,6 +99,14 @@ def uses_local_federation(home: Path | None, server: str | None) -> bool:
 def is_local_federation(home: Path) -> bool:
     """Return whether a state directory belongs to a running ``fl up``, and so contains the centre's."""
     return not (home / CONTROL).exists() and (home / CENTRE / CONTROL).exists()
+
+
+def fork_socket(client: Client) -> Path | None:
+    """Return the socket of the fork server, if the client is connected to an ``fl up`` of this account."""
+    if client.home is None or client.home.name != CENTRE or not (client.home.parent / discovery.FEDERATION).exists():
+        return None
+    path = client.home.parent / fork_server.SOCKET_NAME
+    return path if path.is_socket() and path.stat().st_uid == os.getuid() else None
 
 
 @contextlib.contextmanager

@@ -84,7 +84,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
 
 def start_forks(group: Group, modules: Sequence[str], *, home: Path, env: Mapping[str, str], name: str = FORKS) -> Path:
     """Start a fork server that preloads these modules, and return the path of its socket."""
-    path = home.resolve() / "forks.sock"
+    path = home.resolve() / fork_server.SOCKET_NAME
     path.unlink(missing_ok=True)
     group.erase(path)
     env = {**env, **FIXED_HASHES, fork_server.SOCKET_ENV_VAR: str(path)}

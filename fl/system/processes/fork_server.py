@@ -25,6 +25,7 @@ import weakref
 from collections.abc import Iterator, Mapping, Sequence
 
 SOCKET_ENV_VAR = "FEDFLEET_FORK_SOCKET"
+SOCKET_NAME = "forks.sock"
 MAX_REQUEST_BYTES = 1 << 20
 MODULES_ENV_VAR = "FEDFLEET_FORK_MODULES"
 """More modules to preload. As arguments they are in every fork's command line, where ``pkill -f`` matches them."""
@@ -119,7 +120,8 @@ def _supervise(connection: socket.socket) -> list[str]:
     """Fork the program and report its exit status. Returns only in the program, with its command."""
     request, streams, _, _ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 3)
     argv, environment, directory, group = json.loads(request)
-    os.setpgid(0, group)
+    with contextlib.suppress(PermissionError):  # a proxy of another session; the program still ends with it
+        os.setpgid(0, group)
     os.chdir(directory)
     os.environ.clear()
     os.environ.update(environment)

@@ -14,7 +14,14 @@ from server.checks.project import trial
 from server.checks.project.findings import Finding, Source
 
 
-def check(task: Mapping[str, object], files: Mapping[str, bytes], directory: Path, *, may_import: bool = True) -> None:
+def check(
+    task: Mapping[str, object],
+    files: Mapping[str, bytes],
+    directory: Path,
+    *,
+    may_import: bool = True,
+    fork_socket: Path | None = None,
+) -> None:
     """Check a custom task's files. Without ``[code]``, every fault is only a warning.
 
     Args:
@@ -22,6 +29,7 @@ def check(task: Mapping[str, object], files: Mapping[str, bytes], directory: Pat
         files: The files to send.
         directory: Where they were read.
         may_import: Whether to run the code, and not only to read it.
+        fork_socket: The socket of a fork server that can run the code sooner than a new interpreter.
 
     Raises:
         ConfigError: If a project cannot work at the sites. The message names every fault.
@@ -29,7 +37,7 @@ def check(task: Mapping[str, object], files: Mapping[str, bytes], directory: Pat
     source = Source(task, files, directory)
     found = source.findings()
     if may_import and not source.is_script:  # importing a script would run it
-        found += trial.findings(source)
+        found += trial.findings(source, fork_socket)
     faults = []
     for finding in _distinct(found):
         if finding.is_certain and source.manifest:

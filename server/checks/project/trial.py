@@ -1,17 +1,24 @@
-"""Imports a task's bundle in an empty directory and a new process, as a site will."""
+"""Imports a task's bundle in an empty directory and a new process, as a site will.
+
+Importing torch is most of a trial, so the process is a fork of ``fl up``'s fork server where there is one. No result is
+remembered, because the code can depend on files that native libraries open unobserved.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import fl
 from fl.projects import plugins
 from fl.projects.manifest import SOURCE_DIRECTORY
+from fl.system.processes import fork_server
 from fl.system.text import one_line
 from server.checks.project import trial_process
 from server.checks.project.findings import Finding, Source
@@ -19,21 +26,20 @@ from server.checks.project.findings import Finding, Source
 TIMEOUT_S = 300.0
 
 
-def findings(source: Source) -> Iterator[Finding]:
-    """Yield what the import lacks."""
-    with tempfile.TemporaryDirectory(prefix="fl-check-", ignore_cleanup_errors=True) as temporary:
-        result_file = Path(temporary, "result.json")
-        try:
-            status = _run(source, Path(temporary, "bundle"), result_file)
-        except subprocess.TimeoutExpired:
-            cause = f"the task was not checked, because importing it took more than {TIMEOUT_S:g} s"
-            yield Finding(frozenset(), cause, "move slow work into its methods", is_certain=False)
-            return
-        if not result_file.exists():
-            cause = f"importing the task ended Python with status {status}"
-            yield Finding(frozenset(), cause, 'put what a script runs under if __name__ == "__main__"')
-            return
-        result = json.loads(result_file.read_bytes())
+def findings(source: Source, fork_socket: Path | None = None) -> Iterator[Finding]:
+    """Yield what the import lacks. ``fork_socket`` is that of a fork server that has imported torch."""
+    try:
+        status, result = _run(source, fork_socket)
+        if result is None and fork_socket:  # the fork has declined, or may have ended because it is one
+            status, result = _run(source, None)
+    except subprocess.TimeoutExpired:
+        cause = f"the task was not checked, because importing it took more than {TIMEOUT_S:g} s"
+        yield Finding(frozenset(), cause, "move slow work into its methods", is_certain=False)
+        return
+    if result is None:
+        cause = f"importing the task ended Python with status {status}"
+        yield Finding(frozenset(), cause, 'put what a script runs under if __name__ == "__main__"')
+        return
     for path in result["missing"]:
         cause = f"the task reads {path}, which is not sent"
         yield Finding(frozenset({path}), cause, source.how_to_send(path))
@@ -62,25 +68,37 @@ def library_path(directory: Path) -> list[str]:
     return [str(entry) for entry in entries if entry not in hidden]
 
 
-def _run(source: Source, bundle: Path, result_file: Path) -> int:
-    plugins.write_files(source.files, bundle)
+def _run(source: Source, fork_socket: Path | None) -> tuple[int, dict[str, Any] | None]:
+    """Return the exit status of the trial's process, and its result if it has written one."""
+    command = [sys.executable, "-P", trial_process.__file__]
+    variables = dict(os.environ)
+    if fork_socket:
+        variables[fork_server.SOCKET_ENV_VAR] = str(fork_socket.absolute())
+        command = fork_server.forked_command(command, variables)
     directory = source.directory.resolve()
-    order = {
-        "path": library_path(directory),
-        "directory": str(directory),
-        "task": dict(source.task),
-        "builds_model": source.manifest is not None and "base" not in source.task,  # a base is sent separately
-        "result": str(result_file),
-    }
-    return subprocess.run(
-        [sys.executable, "-P", trial_process.__file__],
-        input=json.dumps(order, default=str).encode(),
-        cwd=bundle,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        timeout=TIMEOUT_S,
-        check=False,
-    ).returncode
+    with tempfile.TemporaryDirectory(prefix="fl-check-", ignore_cleanup_errors=True) as temporary:
+        bundle = Path(temporary, "bundle")
+        result_file = Path(temporary, "result.json")
+        plugins.write_files(source.files, bundle)
+        order = {
+            "path": library_path(directory),
+            "directory": str(directory),
+            "task": dict(source.task),
+            "builds_model": source.manifest is not None and "base" not in source.task,  # a base is sent separately
+            "result": str(result_file),
+            "fork_needs": trial_process.installation() if fork_socket else None,
+        }
+        status = subprocess.run(
+            command,
+            input=json.dumps(order, default=str).encode(),
+            cwd=bundle,
+            env=variables,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=TIMEOUT_S,
+            check=False,
+        ).returncode
+        return status, json.loads(result_file.read_bytes()) if result_file.exists() else None
 
 
 def _of_error(error: Mapping[str, str], source: Source) -> Iterator[Finding]:

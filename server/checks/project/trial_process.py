@@ -83,10 +83,10 @@ class _Watcher:
 
 def _build_model(task: Any, bundle: Path) -> Exception | None:
     """Run ``model``. Raise the error if the bundle lacks something, and return any other: a site may not have it."""
-    from fl.analyses import Analysis
     from fl.tasks.user_code import meta_model
 
-    if isinstance(task, Analysis) or meta_model.can_build(task):
+    analyses = sys.modules.get("fl.analyses.base")  # slow to import, and an analysis has done so
+    if (analyses and isinstance(task, analyses.Analysis)) or meta_model.can_build(task):
         return None
     try:
         task.model()
@@ -126,13 +126,33 @@ def describe_error(err: BaseException, bundle: Path) -> dict[str, str]:
     }
 
 
+def installation() -> list[str]:
+    """Identify this process's environment and release."""
+    import fl
+
+    return [sys.prefix, fl.__file__, fl.__version__]
+
+
+def _hides_own_module(bundle: Path) -> bool:
+    """Return whether a module that is already imported has the name of one in the bundle."""
+    from fl.projects.manifest import SOURCE_DIRECTORY
+
+    paths = [*bundle.iterdir(), *(bundle / SOURCE_DIRECTORY).glob("*")]
+    return any(path.name.removesuffix(".py") in sys.modules for path in paths)
+
+
 def _main() -> None:
     order = json.load(sys.stdin)
     sys.path[:] = order["path"]
+    bundle = Path.cwd()
+    if order["fork_needs"] and (installation() != order["fork_needs"] or _hides_own_module(bundle)):
+        return
+    from fl.system.machine import memory
+
+    memory.raise_gc_threshold()
     from fl.tasks import registry
     from fl.tasks.registry.naming import check_deployable
 
-    bundle = Path.cwd()
     watcher = _Watcher(Path(order["directory"]), bundle)
     if isinstance(order["task"].get("base"), str):  # it is sent separately, or is at the sites
         watcher.ignore(Path(order["task"]["base"]))

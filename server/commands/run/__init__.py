@@ -22,6 +22,7 @@ from fl.config.overrides import parse_overrides
 from fl.config.run_kinds import CATEGORY_TITLES
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
+from fl.system.machine import memory
 from server.commands import completion, retention
 from server.commands.connect import Dataset, Project, Purpose, choose_home
 from server.commands.options import Centre, ConnectedGroup, Labels, UsedDataset, UsedSite
@@ -101,10 +102,12 @@ def start(
         raise ConfigError(
             f"there is no federation {federation}", hint=f"omit --federation; the only one is {FEDERATION}"
         )
+    memory.raise_gc_threshold()
+    memory.skip_gc_at_exit()
     from fl.runfile import RunConfig, raw_tables
     from server import journals
     from server.commands import settings
-    from server.commands.run import run_client, run_submission
+    from server.commands.run import run_submission
 
     # Validate before connecting.
     config = None
@@ -128,7 +131,10 @@ def start(
             assert file is not None
             assert config is not None
             name = run_submission.start(client, file, config, submission=submission)
-        run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
+        if follow or as_json:
+            from server.commands.run import run_client  # only now, so that the run starts meanwhile
+
+            run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json, printed=printed)
 
 
 @app.command()

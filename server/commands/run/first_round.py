@@ -84,15 +84,9 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
 
 def hours_by_site(client: Client, config: RunConfig, labels: Mapping[str, str]) -> Iterator[tuple[str, Spans | None]]:
     """Yield the training windows of the run's sites."""
-    after = ""
-    while True:
-        page = client.fleet(state="active", after=after).sites
-        for row in page.items:
-            if labels.items() <= row.labels.items() and (not config.round.sites or row.id in config.round.sites):
-                yield row.id, row.hours
-        if page.next is None:
-            return
-        after = page.next
+    for row in client.site_hours():
+        if labels.items() <= row.labels.items() and (not config.round.sites or row.id in config.round.sites):
+            yield row.id, row.hours
 
 
 def _show(hours: Mapping[str, Spans | None], opens_at_s: Mapping[str, float], now_s: float) -> None:

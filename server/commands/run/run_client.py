@@ -329,10 +329,12 @@ def _retrying(call: Callable[[], T]) -> T:
 
 
 def _watch(client: Client, name: str, fetch: Callable[[], Snapshot], *topics: str) -> Iterator[Snapshot]:
-    """Yield the run's state after each of its events, until it has ended."""
+    """Yield the run's state after each batch of its events, until it has ended."""
     # The first event arrives immediately, so no change before the subscription is missed.
     with contextlib.closing(client.events(run=name, topic=list(topics))) as events:
-        for _ in events:
+        for event in events:
+            if not event.ends_batch:
+                continue
             row = _retrying(fetch)
             yield row
             if row.state in ENDED:

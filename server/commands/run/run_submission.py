@@ -14,7 +14,7 @@ from fl.errors import ConfigError
 from fl.projects import plugins, uploads
 from fl.report.scaling import scaling_warning
 from fl.tasks.registry.naming import check_module
-from server.commands import weights
+from server.commands import connect, weights
 from server.commands.run import first_round
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
     if not is_local:
         uploads.check(task, files)
         fields["upload"] = uploads.encode(files)
-    report.check(config.task, files, directory)
+    report.check(config.task, files, directory, fork_socket=connect.fork_socket(client))
     report.list_contents(files)
     return fields
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import threading
 import time
+import types
 
 import httpx
 import pytest
@@ -11,6 +12,9 @@ import uvicorn
 
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from server.client import Client
+from server.client.client import _parse_events
+from server.client.runs import RunState
+from server.commands.run import run_client
 from server.events.hub import EventHub, as_event
 from tests.support import control_planes
 
@@ -229,3 +233,19 @@ def test_an_unreachable_control_plane_is_reported(tmp_path):
         Client("http://127.0.0.1:9", "x").me()
     with pytest.raises(UnreachableError, match="no control plane is running in"):
         Client.of_home(tmp_path)
+
+
+def test_a_follower_reloads_a_run_once_for_each_batch():
+    hub = EventHub()
+
+    async def encoded_batches():
+        batches = hub.watch(lambda _: True)
+        alive = await anext(batches)
+        for topic in ("round", "metric", "run"):
+            hub.publish(topic, "digits")
+        return as_event(alive) + as_event(await anext(batches))
+
+    lines = asyncio.run(encoded_batches()).decode().splitlines()
+    client = types.SimpleNamespace(events=lambda **_: (event for _, event in _parse_events(iter(lines))))
+    assert [event.topic for event in client.events()] == ["alive", "round", "metric", "run"]
+    assert len(list(run_client._watch(client, "digits", lambda: RunState("running", "", "")))) == 2

@@ -1,12 +1,17 @@
 """``fl run check`` and a submission name what the sites would lack."""
 
+import os
+import subprocess
+
 import pytest
 
 from fl.errors import ConfigError
 from fl.projects import plugins
 from fl.projects.section import CodeSection
+from fl.system.processes import fork_server
 from server.checks.project import report
 from tests.support.task_projects import write
+from tests.support.waiting import wait_until
 
 TASK = """
 from fl.tasks import Task
@@ -112,3 +117,49 @@ task = fl.Task.from_datasets(lambda: safetensors.numpy.load_file("w" + ".safeten
         report.check({"name": "t:task"}, files, tmp_path)
     warnings = [line.partition(",")[0] for line in capsys.readouterr().err.splitlines()]
     assert warnings == [f"warning: the task looks {what}" for what in ("in conf/", "for local.ini", "in part/")]
+
+
+@pytest.fixture(scope="module")
+def fork_socket(tmp_path_factory):
+    """The socket of a fork server that has imported ``wave``. As for ``fl up``, it is in another session."""
+    path = tmp_path_factory.mktemp("forks") / fork_server.SOCKET_NAME
+    variables = os.environ | {fork_server.SOCKET_ENV_VAR: str(path)}
+    command = fork_server.server(["wave", "fl.tasks.registry"])
+    with subprocess.Popen(command, env=variables, start_new_session=True) as server:
+        try:
+            wait_until(path.exists, 30)
+            yield path
+        finally:
+            server.kill()
+
+
+NAMES_ITS_PROCESS = "import sys\nraise ValueError('a fork' if 'wave' in sys.modules else 'a new interpreter')"
+
+
+def test_a_fork_refuses_the_same_and_remembers_nothing(tmp_path, fork_socket):
+    source = "import sys\nassert 'wave' in sys.modules\nimport net\n"
+    check(tmp_path, source, {"net.py": ""}, fork_socket=fork_socket)
+    with pytest.raises(ConfigError, match=r"reads a.txt.*net.py:2: ZeroDivisionError"):
+        check(tmp_path, source, {"net.py": "open('a' + '.txt')\n1 / 0", "a.txt": ""}, fork_socket=fork_socket)
+    with pytest.raises(ConfigError, match="ended Python with status 3"):
+        check(tmp_path, "import os\nos._exit(3)", fork_socket=fork_socket)
+
+
+def test_a_fork_server_of_another_installation_is_not_used(tmp_path, fork_socket, monkeypatch):
+    with pytest.raises(ConfigError, match="a fork"):
+        check(tmp_path, NAMES_ITS_PROCESS, fork_socket=fork_socket)
+    monkeypatch.setattr("sys.prefix", "/another/environment")
+    with pytest.raises(ConfigError, match="a new interpreter"):
+        check(tmp_path, NAMES_ITS_PROCESS, fork_socket=fork_socket)
+
+
+def test_a_preloaded_library_does_not_hide_a_module_of_the_project(tmp_path, fork_socket):
+    with pytest.raises(ConfigError, match="a new interpreter"):
+        check(
+            tmp_path, NAMES_ITS_PROCESS, {"wave/a.txt": ""}, CodeSection(files=("wave/a.txt",)), fork_socket=fork_socket
+        )
+
+
+def test_the_check_works_after_the_fork_server_has_ended(tmp_path):
+    with pytest.raises(ConfigError, match="a new interpreter"):
+        check(tmp_path, NAMES_ITS_PROCESS, fork_socket=tmp_path / "gone.sock")
