@@ -8,29 +8,14 @@ one thread each. ``beyond_memory`` tells the simulator of a computer so small th
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import hashlib
-import os
-import resource
-import shutil
-import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
-from pathlib import Path
-
-import numpy as np
 
 from benchmarks.support.report import Row, main
+from benchmarks.support.script_project import FL, command_cpu_s, script_project
 from fl.commands.init import copy_script_module
 
-PROJECT = Path(__file__).parent / "apps/simulated_script"
-RUN = 'run = {{ rounds = {} }}\ntask = {{ name = "train.py", arguments = "{{data}}" }}\npopulation.data = "sites"\n'
-ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-PR_SET_CHILD_SUBREAPER = 36
-
-FL = ("-m", "fl.cli")
 FL_ON_SMALL_COMPUTER = (
     "-c",
     """\
@@ -45,45 +30,11 @@ sys.exit(cli.run(sys.argv[1:]))
 """It has 4 GiB, of which each process takes 128 MiB."""
 
 
-def _write_sites(directory: Path, num_sites: int, num_images: int) -> None:
-    generator = np.random.default_rng(0)
-    patterns = generator.normal(size=(10, 1, 20, 20))
-    for number in range(num_sites):
-        site = directory / f"site-{number}"
-        site.mkdir(parents=True)
-        for name, count in (("train", num_images // num_sites), ("test", num_images // num_sites // 5)):
-            labels = generator.integers(10, size=count)
-            images = patterns[labels] + 2 * generator.normal(size=(count, 1, 20, 20))
-            np.savez(site / f"{name}.npz", images=images.astype(np.float32), labels=labels)
-
-
-def _cpu_s(arguments: Sequence[str], directory: Path) -> float:
-    """Run Python, and return the CPU time of all its descendants, also of those that outlast their parent."""
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    command = [sys.executable, *arguments]
-    subprocess.run(command, cwd=directory, env=os.environ | ONE_THREAD, check=True, stdout=subprocess.DEVNULL)
-    with contextlib.suppress(ChildProcessError):
-        while True:
-            os.wait()
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-
-@contextlib.contextmanager
-def _project(num_sites: int, num_rounds: int, num_images: int) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory() as temporary:
-        project = Path(shutil.copytree(PROJECT, Path(temporary, "project")))
-        _write_sites(project / "sites", num_sites, num_images)
-        (project / "run.toml").write_text(RUN.format(num_rounds))
-        yield project
-
-
 def _compare(name: str, fl: Sequence[str], num_sites: int, num_rounds: int, target: float | None, quick: bool) -> Row:
-    with _project(num_sites, num_rounds, 600 if quick else 6000) as project:
+    with script_project(num_sites, num_rounds, 600 if quick else 6000) as project:
         journal = project.with_name("journal")
-        plain_s = _cpu_s(["plain.py", "sites", str(num_rounds)], project)
-        simulated_s = _cpu_s([*fl, "sim", "run", "run.toml", "--out", str(journal)], project)
+        plain_s = command_cpu_s(["plain.py", "sites", str(num_rounds)], project)
+        simulated_s = command_cpu_s([*fl, "sim", "run", "run.toml", "--out", str(journal)], project)
         starts = sum(log.read_text().count("started") for log in journal.glob("site-files/*.log"))
         model = max(journal.glob("rounds/*/model.safetensors")).read_bytes()
     weights = model[8 + int.from_bytes(model[:8], "little") :]
@@ -110,10 +61,10 @@ def beyond_memory(quick: bool) -> Iterator[Row]:
 
 def rehearsal(quick: bool) -> Iterator[Row]:
     """``fl run check --data`` on 300 images, against two epochs of the script by hand."""
-    with _project(1, 2, 60 if quick else 300) as project:
-        rehearsal_s = _cpu_s([*FL, "run", "check", "run.toml", "--data", "sites/site-0"], project)
+    with script_project(1, 2, 60 if quick else 300) as project:
+        rehearsal_s = command_cpu_s([*FL, "run", "check", "run.toml", "--data", "sites/site-0"], project)
         copy_script_module(project)
-        alone_s = _cpu_s(["train.py", "sites/site-0"], project)
+        alone_s = command_cpu_s(["train.py", "sites/site-0"], project)
     ratio = rehearsal_s / alone_s
     baseline = f"{rehearsal_s:.1f} s against {alone_s:.1f} s for the script by hand"
     yield Row("script_rehearsal", ratio, "times", baseline, "–", "≤ 3", ratio <= 3)

@@ -260,9 +260,9 @@ def _supernode(group: Group, home: Path, address: str, part: int) -> int:
     return child.process.pid
 
 
-def _up(group: Group, home: Path, sites: int) -> None:
+def _up(group: Group, home: Path, sites: int, *options: str) -> None:
     """Start ``fl up`` and wait until it accepts runs."""
-    argv = [*FL, "up", "--num-sites", str(sites), "--home", str(home)]
+    argv = [*FL, "up", "--num-sites", str(sites), "--home", str(home), *options]
     group.start("up", argv, env=os.environ, log=home.with_suffix(".log"))
     _wait(group, (home / "federation.json").exists, 240)
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
+import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 CENTRAL = {
@@ -57,9 +59,29 @@ class Watch:
         self.all_mib = max(self.all_mib, all_mib)
 
 
-def cpu_s(pid: int) -> float:
-    """Return the CPU seconds of a process and its reaped children, or 0 if it has exited."""
+def cpu_s(pid: int, *, with_reaped: bool = True) -> float:
+    """Return the CPU seconds of a process, by default with its reaped children, or 0 if it has exited."""
     with contextlib.suppress(OSError):
-        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11 : 15 if with_reaped else 13]
         return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
     return 0.0
+
+
+def cpu_s_during(argv: Sequence[str], directory: Path) -> float:
+    """Run a command, and return the CPU seconds of all descendants meanwhile, also of those that were running before.
+
+    They are sampled, because a fork server does not reap its children. Each may lose its last 50 ms.
+    """
+
+    def sample() -> Counter[int]:
+        return Counter({pid: cpu_s(pid, with_reaped=False) for pid in descendants(os.getpid())})
+
+    before = sample()
+    latest = before.copy()
+    with subprocess.Popen(argv, cwd=directory, stdout=subprocess.DEVNULL) as process:
+        while process.poll() is None:
+            time.sleep(0.05)
+            latest |= sample()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, argv)
+    return latest.total() - before.total()
