@@ -611,11 +611,20 @@ def histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
     """Return each class's score histograms of positive and negative examples."""
     found: dict[int, tuple[F64, F64]] = defaultdict(lambda: (np.zeros(BINS), np.zeros(BINS)))
     for name, value in sums.items():
-        key, dot, place = name.partition(".")
-        for part, begins in enumerate(("of", "not")):
-            if dot and _is_count(key, begins) and place.isdecimal():
-                found[int(key[len(begins) :])][part][int(place)] = value
+        if located := _histogram_bin(name):
+            number, part, place = located
+            found[number][part][place] = value
     return found
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def _histogram_bin(name: str) -> tuple[int, int, int] | None:
+    """Return the class, 0 for its positive examples or else 1, and the bin; ``None`` for any other sum."""
+    key, _, place = name.partition(".")
+    for part, begins in enumerate(("of", "not")):
+        if _is_count(key, begins) and place.isdecimal():
+            return int(key[len(begins) :]), part, int(place)
+    return None
 
 
 # ---- with secure aggregation ----

@@ -2,6 +2,7 @@
 
 ``Statistics`` counts each value as a share of its person, so that a bucket needs all the values of ``min_cell`` people.
 A site with 20 machines would then have four buckets. These queries count the distinct people in a bucket instead.
+The survey's groups are numbered from 0.
 
 Shape letters: V values of a column, B buckets, P numbers of an answer.
 """
@@ -90,7 +91,7 @@ def _buckets_and_people(survey: Survey, name: str, grid: Grid) -> tuple[I64, I64
     """Return the bucket and the person, from 0, of each value that is not missing."""
     assert survey.groups is not None
     is_known = ~np.isnan(survey.values[name])
-    return grid.buckets(survey.values[name][is_known]), np.unique(survey.groups[is_known], return_inverse=True)[1]
+    return grid.buckets(survey.values[name][is_known]), survey.groups[is_known]
 
 
 def _merged_counts(buckets_V: I64, people_V: I64, num_buckets: int, min_cell: int) -> I64:
@@ -98,7 +99,9 @@ def _merged_counts(buckets_V: I64, people_V: I64, num_buckets: int, min_cell: in
     counts_B = np.bincount(buckets_V, minlength=num_buckets)
     if min_cell <= 1 or not len(buckets_V):
         return counts_B
-    buckets, people = np.divmod(np.unique(buckets_V * len(people_V) + people_V), len(people_V))
+    num_people = int(people_V.max()) + 1
+    pairs = np.sort(buckets_V * num_people + people_V)
+    buckets, people = np.divmod(pairs[np.diff(pairs, prepend=-1) > 0], num_people)
     occupied, starts = np.unique(buckets, return_index=True)
     runs: list[list[int]] = []
     in_run: set[int] = set()
@@ -119,7 +122,7 @@ def _merged_counts(buckets_V: I64, people_V: I64, num_buckets: int, min_cell: in
 
 def _tail_steps(buckets_V: I64, people_V: I64, min_cell: int) -> I64:
     """Return the people that each bucket adds to the tail that begins at bucket 0, shape ``(B,)``."""
-    first_buckets = np.full(people_V.max(initial=-1) + 1, LinearGrid.size - 1)
+    first_buckets = np.full(people_V.max(initial=-1) + 1, LinearGrid.size)  # remains for a person without a value
     np.minimum.at(first_buckets, people_V, buckets_V)
-    cumulative_B = np.cumsum(np.bincount(first_buckets, minlength=LinearGrid.size))
+    cumulative_B = np.cumsum(np.bincount(first_buckets, minlength=LinearGrid.size)[: LinearGrid.size])
     return np.diff(cumulative_B // min_cell * min_cell, prepend=0)

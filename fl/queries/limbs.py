@@ -6,7 +6,7 @@ their number. Digit-wise sums are decoded with their carries.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -48,14 +48,14 @@ def digit_array(value: int, number: int) -> I64:
     return digits
 
 
-def number_of(digits: Iterable[int], bits: int = BITS) -> int:
+def number_of(digits: Sequence[int] | I64, bits: int = BITS) -> int:
     """Decode digits, or the digit-wise sum of many numbers.
 
     Example:
         >>> number_of([-904, -2])
         -5000
     """
-    return sum(int(digit) << bits * place for place, digit in enumerate(digits))
+    return sum(int(digit) << bits * place for place, digit in enumerate(np.asarray(digits).tolist()) if digit)
 
 
 def fixed_point(value: float, exponent: int = FLOAT_UNIT) -> int:

@@ -17,7 +17,6 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fl.arrays import I64, Arrays
-from fl.data import people_counts
 from fl.errors import ConfigError, TaskError
 from fl.protocol.contributors import Part
 from fl.queries import suppression
@@ -68,7 +67,7 @@ class _Pass(Query):
         """See ``Query``."""
         return data_subjects(site)
 
-    @property
+    @functools.cached_property
     def parts(self) -> Sequence[Part[int]]:
         """The columns of all sections."""
         parts = []
@@ -100,10 +99,11 @@ class _Pass(Query):
     def _survey(self, data: CallData, source: str, columns: tuple[Column, ...]) -> Survey:
         values_CV = data.values[source]
         num_values = values_CV.shape[1]
-        groups_V = np.repeat(data.people_N, num_values // max(1, len(data.people_N)))
+        identifiers, people_N = np.unique(data.people_N, return_inverse=True)
+        groups_V = np.repeat(people_N, num_values // max(1, len(data.people_N)))
         return Survey(
             rows=num_values,
-            people=people_counts.distinct(data.people_N),
+            people=len(identifiers),
             groups=groups_V if self.call.is_grouped else None,
             columns=columns,
             values={column.name: values_V for column, values_V in zip(columns, values_CV, strict=True)},

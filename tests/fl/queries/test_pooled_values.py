@@ -10,7 +10,7 @@ from fl.queries.base import HEAD
 from fl.queries.log_histogram import LinearGrid
 from fl.queries.pooled_values import PooledQuantiles, PooledValues
 from fl.tasks import Site, TrainingConfig
-from fl.tasks.script.pooled_calls import CallData, Progress, call_of
+from fl.tasks.script.pooled_calls import CallData, WaitingCall, call_of
 from fl.tasks.script.supplied import fedfleet_script
 
 
@@ -21,10 +21,10 @@ class PausedScript:
         own = fedfleet_script.PooledCall("call", arrays, q, classes, groups, column_axis)
         values = {source: own.columns_of(source) for source in own.sources()}
         data = CallData(people_N=own.people(), has_groups=groups is not None, values=values)
-        self.progress = Progress(call=call_of(own.description()), data=data)
+        self.waiting = WaitingCall(call=call_of(own.description()), labels=own.labels(), data=data)
 
-    def pooling_progress(self, site):
-        return self.progress
+    def waiting_call(self, site):
+        return self.waiting
 
 
 def answer(query, script, min_cell):
@@ -34,7 +34,7 @@ def answer(query, script, min_cell):
 
 
 def passes(scripts, min_cell):
-    first = PooledValues(call=scripts[0].progress.call)
+    first = PooledValues(call=scripts[0].waiting.call)
     arrays = first.decode(sum(answer(first, script, min_cell) for script in scripts), {})
     return arrays, PooledQuantiles(call=first.call, windows=pooled_estimates.windows_of(first.call, arrays))
 
