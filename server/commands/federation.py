@@ -206,6 +206,9 @@ def _read_tables(task: str | None, overrides: list[str]) -> dict[str, Any]:
 
 def _read_task(task: str, tables: Mapping[str, Any]) -> tuple[str, Mapping[str, Any], Path | None, Holdout | None, int]:
     """Return the name, options, module search path, holdout and run seed of a task given by name or by run file."""
+    if task.endswith(".py"):
+        hint = f"name its run file, as in --task run.toml; fl init {task} writes one"
+        raise ConfigError(f"--task is the script {task}, whose arguments are unknown", hint=hint)
     if not task.endswith(".toml"):
         if "/" in task:
             check_exists(Path(task))

@@ -78,6 +78,7 @@ def home(tmp_path):
         (["up", "--task", "digits", "--split", "dirichle"], "did you mean dirichlet?"),
         (["up", "--task", "digits", "--alpha", "-1"], "split.alpha is -1.0, must be above 0"),
         (["up", "--task", "missing.toml"], "no such file: missing.toml"),
+        (["up", "--task", "train.py"], "name its run file, as in --task run.toml"),
         (["demo", "--rounds", "0"], "run.rounds is 0, must be at least 1"),
     ],
 )
