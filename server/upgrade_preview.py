@@ -1,6 +1,6 @@
 """Lists what the upgrade will change at a centre.
 
-It migrates a temporary copy of the store, so the earlier release may still be running.
+It migrates a temporary copy of the store, so the centre may keep running.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def selftest(
 def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
     """List what this release will change for the policy, studies and data.
 
-    Run it from the new release before that starts. It changes nothing, so the earlier release may still be running.
+    Run it from the new release before that starts. It changes nothing, so the site may keep running.
     Exits with status 2 if something would stop.
     """
     from edge.upgrade import preview

@@ -185,7 +185,7 @@ def rotate_ca(
 def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
     """List what this release will change for the stored runs and pipelines.
 
-    Run it from the new release before that starts. It changes nothing, so the earlier release may still be running.
+    Run it from the new release before that starts. It changes nothing, so the centre may keep running.
     Exits with status 2 if something would stop.
     """
     from fl.commands.upgrade_findings import print_findings
