@@ -52,11 +52,11 @@ def thin_images(quick: bool) -> list[Row]:
 
 
 def thin_lora(quick: bool) -> list[Row]:
-    """Fine-tune MiniLM as ``examples/text`` does, at three sites for six rounds of four batches."""
+    """Fine-tune MiniLM as ``examples/text`` does, at three sites for five rounds of three batches."""
     with tempfile.TemporaryDirectory() as directory:
         tables = lora.scenario_tables(Path(directory), quick)
-        tables["training"] |= {"max_batches": 4, "learning_rate": 0.01}
-        return [_compare("lora", tables, 6, quick)]
+        tables["training"] |= {"max_batches": 3, "learning_rate": 0.01}
+        return [_compare("lora", tables, 5, quick)]
 
 
 def _on_digits(task: dict[str, Any], *, sites: int) -> dict[str, Any]:
