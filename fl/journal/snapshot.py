@@ -22,7 +22,7 @@ from fl.errors import BusyError
 from fl.journal import events, live, spool
 from fl.journal.app_run import EARLIER_FILES, FILES, REPLAY, RETAINED_FILES
 from fl.journal.best_round import best_round
-from fl.journal.checkpoint import BROADCAST
+from fl.journal.checkpoint import BROADCAST, DIFFERENCE
 from fl.journal.event_log import EVENTS, Journal, Reader, load_config, round_directory
 from fl.journal.state import RunState
 from fl.projects import plugins, uploads
@@ -185,7 +185,8 @@ def _open_app_file(path: Path, directory: Path) -> BinaryIO | None:
 
 
 def _open(path: Path) -> BinaryIO | None:
-    is_transient = path.name in ("lock", BROADCAST, live.STAGE, live.SPACE) or path.name.startswith("secagg-")
+    transient = ("lock", BROADCAST, DIFFERENCE, live.STAGE, live.SPACE)
+    is_transient = path.name in transient or path.name.startswith("secagg-")
     if is_transient or path.name.endswith(".part") or path.is_symlink() or not path.is_file():
         return None
     try:
