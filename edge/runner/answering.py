@@ -353,8 +353,8 @@ class Answerer:
             permit.bind_rows(record.release)
             if permit.hides_rows:  # the pipeline does this too, but custom code can bypass it
                 reply_texts.redact(self._answered, task)
-            if permit.shares_progress:
-                reply_texts.extend_report(self._answered, task, self.timer.report())
+            times = self.timer.report() if permit.shares_progress else self.timer.masked_report()
+            reply_texts.extend_report(self._answered, task, times)
         except ValueError as err:
             return dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
         watch.wait_until_allowed("discarded")

@@ -56,11 +56,19 @@ class TaskTimer:
         self._step = None if outcome.failure or outcome.raised else step
         self._process, self._not_kept = _process_after(outcome, reuse)
 
+    def masked_report(self) -> dict[str, Any]:
+        """Return the keys for the report of a run file's masked update: only the download, which the centre serves."""
+        step = self._step
+        return self._download() if step and step.trains and step.is_secure and step.round is not None else {}
+
+    def _download(self) -> dict[str, Any]:
+        seconds = self.parts_s.get("transfer", 0.0)
+        return {time_parts.TRANSFER_S: round(seconds, 3)} if seconds >= _NOTABLE_TRANSFER_S else {}
+
     def report(self) -> dict[str, Any]:
         """Return the keys for the report of an update or an evaluation. A masked stored update has no training time."""
-        tells_only_transfer = self._step and (self._step.evaluates or (self._step.trains and self._step.is_secure))
-        if tells_only_transfer and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
-            return {time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
+        if self._step and self._step.evaluates and (download := self._download()):
+            return download
         if not (self._step and self._step.trains and "training" in self.parts_s):
             return {}
         times = {part: round(self.parts_s[part], 3) for part in time_parts.TASK_PARTS if part in self.parts_s}

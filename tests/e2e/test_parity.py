@@ -11,8 +11,10 @@ import pytest
 from fl.arrays import ArrayFile, Layout
 from fl.journal import events
 from fl.journal.checkpoint import model_path
-from fl.journal.event_log import read
+from fl.journal.event_log import load_state, read
+from fl.system.files import write_atomic
 from fl.workflows.complete_model import trained_arrays
+from tests.support.policies import merged
 from tests.support.up import FL, Up, fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
@@ -113,3 +115,26 @@ def test_a_head_on_a_frozen_base_matches_its_simulation_and_16_bit_secure_aggreg
     for journal in journals:
         proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
         assert json.loads(proved.stdout)["is_same"], proved.stderr
+
+
+def test_a_thin_run_on_a_slow_connection_reports_its_transfer_and_matches_its_simulation(tmp_path: Path) -> None:
+    home = tmp_path / "home"
+    (tmp_path / "run.toml").write_text(
+        'run = { rounds = 2, seed = 1, trial = false }\ntask = { name = "digits", network = "mlp", hidden = 2000 }\n'
+        'round.min_online = 3\nevaluation.sites_every = 0\nsecagg = { profile = "thin", weight_cap = 0 }\n'
+    )
+    federation = Up(home, "--num-sites", "3", "--task", "digits")
+    try:
+        for policy in home.glob("sites/*/policy.toml"):
+            write_atomic(policy, merged(policy.read_text(), "limits.download_mbit_per_s = 0.3"))
+        done = fl("run", "start", tmp_path / "run.toml", "--json", home=home)
+        assert done.returncode == 0, done.stderr
+    finally:
+        federation.end()
+    journal = Path(json.loads(done.stdout)["journal"])
+    state = load_state(journal)
+    (stage,) = (stage for stage in state.round(1).stages if stage.stage == "mask")
+    assert stage.transfer_s
+    assert [state.round(number).sum.attempt for number in (1, 2)] == [1, 1]
+    proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
+    assert json.loads(proved.stdout)["is_same"], proved.stderr

@@ -199,7 +199,7 @@ def test_a_thin_run_sends_two_bytes_and_gives_the_model_of_the_simulation_across
         downloads = re.findall(r"downloaded the (difference of the )?model \S+, (\d{7,}) bytes", log)
         differences = [int(size) for is_difference, size in downloads if is_difference]
         assert len(differences) == 6, downloads  # the last is for the final evaluation
-        assert len(downloads) == 7 + (site == LOCAL), downloads  # a restarted site verifies its cached model
+        assert len(downloads) == 7 + (site == LOCAL), downloads  # after its restart, that site needs a whole model
         assert max(differences) + sums[0].size_bytes <= 2.1 * state.initialised.parameters
     proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
     assert proved.returncode == 0, proved.stdout + proved.stderr
