@@ -68,7 +68,10 @@ class _Threshold(Workflow[_Progress]):
     def absorb(self, state: _Progress, total: Sum) -> _Progress:
         query = state.query
         if state.point:
-            achieved = query.read_without(total.vector_P, total.absent)["metrics"].get(self.metric)
+            metrics = query.read_without(total.vector_P, total.absent)["metrics"]
+            if {metrics.get("sensitivity"), metrics.get("specificity")} == {0, 1}:
+                raise RunError(f"a {self.metric} of {self.target:g} needs the same prediction for every case")
+            achieved = metrics.get(self.metric)
             return dataclasses.replace(state, point=dataclasses.replace(state.point, achieved=achieved), last=total)
         sums = query.pooled_sums(total.vector_P)
         self._check(sums, total)

@@ -82,6 +82,16 @@ def test_the_external_site_only_tests(study):
     assert study.warnings == []
 
 
+def test_a_threshold_that_would_predict_one_class_for_all_is_not_stored(tmp_path):
+    script = studies.SCRIPT.replace('inputs @ model["weights"],', 'np.sign(inputs @ model["weights"]),')
+    run = studies.RUN.replace("rounds = 30", "rounds = 1").replace("[baseline]", '[population]\ndata = "sites"')
+    result = fl.simulate(studies.write_project(tmp_path, script, run), tmp_path / "journal")
+    assert (
+        "the model has no threshold: a sensitivity of 0.85 needs the same prediction for every case" in result.warnings
+    )
+    assert result.evidence.operating_point is None
+
+
 def test_no_site_touches_its_test_set_before_the_last_round(study):
     lines = (study.directory / "site-files/north.log").read_text().splitlines()
     assert lines.index("measuring test False") > study.committed_rounds
