@@ -28,6 +28,8 @@ NO_VARIATION = "all patients or rows give the same result"
 
 FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", *OF_MATRIX)
 """The built-in metrics whose intervals are cut at 0 and 1."""
+OF_DECISIONS = frozenset(FRACTIONS) - {"auroc"}
+"""Those that a threshold changes."""
 
 _ROUNDING = 1e-7
 """A relative standard error below this is the rounding of float32."""

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
 from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, combining
-from fl.metrics.estimates import FRACTIONS, Intervals, MetricEstimate
+from fl.metrics.estimates import OF_DECISIONS, Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol.tags import Tag, has_tag
 from fl.report import formatting, result
@@ -203,7 +203,7 @@ def _verdict(
     if factor > 1:
         failed = dataclasses.replace(failed, warnings=(units.inflation_warning(factor),))
     if where == "centre":
-        if model.operating_point and name in FRACTIONS and name != "auroc":
+        if model.operating_point and name in OF_DECISIONS:
             return dataclasses.replace(failed, words="measured without the model's threshold; bound it under [sites]")
         setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
         value = _metric_value(model.metrics.get("centre", {}), name, f"was not measured at the centre, see {setting}")

@@ -1,6 +1,7 @@
 """A script's study at sites with the default policy: a final test, a threshold, baselines and an external site."""
 
 import concurrent.futures
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -12,6 +13,7 @@ from edge.home import Home
 from edge.owner.approvals import decisions, pending
 from fl.journal.event_log import load_state
 from fl.policy.loader import Policy
+from tests.e2e.test_site_state import pods  # noqa: F401  # a fixture
 from tests.simulations.test_study import values
 from tests.support import egress
 from tests.support import overfitting_study as studies
@@ -28,20 +30,22 @@ class DefaultCentre(RealCentre):
 
 
 @pytest.fixture(scope="module")
-def centre(tmp_path_factory):
+def centre(tmp_path_factory, pods):  # noqa: F811
+    """One of the training sites, and the external site, run their tasks in pods."""
     centre = DefaultCentre(tmp_path_factory.mktemp("final-test"), sites=0)
-    try:
+    with contextlib.ExitStack() as stack:
+        stack.callback(centre.end)
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         run = studies.RUN.replace("rounds = 30", "rounds = 12") + f"[round]\nsites = {json.dumps(SITES)}\n"
         run += '[code]\nrequirements = ["numpy"]\n'  # whose check needs no approval of its own
         studies.write_project(centre.folder / "project", run=run)
         for site in (*SITES, EXTERNAL):
             shutil.copytree(centre.folder / "project/sites" / site, centre.folder / site / "data")
-            centre.start_site(site)
+            settings = {"pods": pods.config_for(centre.folder / site)} if site in (SITES[-1], EXTERNAL) else {}
+            centre.start_site(site, **settings)
         centre.wait(lambda: len(online_nodes(centre.home)) == 4, "the sites")
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
         yield centre
-    finally:
-        centre.end()
 
 
 def approve(centre, site):
@@ -94,6 +98,9 @@ def test_the_tables_are_those_of_the_pooled_data(centre, journal):
 def test_the_registered_result_is_tested_again_at_its_threshold(centre, journal):
     state = load_state(journal)
     model = str(max(run(centre, "run", "show", journal.name)["models"]))
+    card = fl("model", "show", model, home=centre.home.path).stdout
+    assert "loss, sites" in card
+    assert "accuracy, sites" not in card  # the rounds have measured it without the threshold
     (found,) = run(centre, "model", "evaluate", model, "--test")["models"]
     assert found["threshold"] == state.evidence.operating_point.threshold
     assert found["metrics"] == pytest.approx(values(state.evidence.intervals))

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from fl.aggregation import ancestry
 from fl.config.names import MODEL
 from fl.errors import ConfigError
+from fl.metrics.estimates import OF_DECISIONS
 from fl.metrics.operating_point import OperatingPoint
 from fl.privacy.guarantee import Guarantee
 from server.home import Home
@@ -104,7 +105,8 @@ class ModelRow:
     aliases: tuple[str, ...]
     """Aliases that currently point at the model."""
     metrics: Mapping[str, Mapping[str, float | None]] = dataclasses.field(hash=False)
-    """Metrics of the model's round, by place and name. The ``epsilon`` of ``training`` covers its ancestors."""
+    """Metrics of the model's round, by place and name, without any that its threshold would change. The ``epsilon``
+    of ``training`` covers its ancestors."""
     base: str = ""
     """SHA-256 of the frozen base model, which the file does not contain; empty for a complete model."""
     local_tensors: int = 0
@@ -473,7 +475,8 @@ def _row(
 ) -> ModelRow:
     metrics: dict[str, dict[str, float]] = {}
     for place, name, value in points:
-        if value is not None:
+        is_without_threshold = file.operating_point and name in OF_DECISIONS  # as a round measures it
+        if value is not None and not is_without_threshold:
             metrics.setdefault(place, {})[name] = value
     provenance = json.loads(stored.provenance or "{}")
     if not stored.round and (tested := provenance.get("metrics")):
