@@ -60,6 +60,9 @@ class Calls:
         if not may_pause:
             raise _no_values()
         call = call_of(request.header.get("call"))
+        if call is None and request.header.get("is_empty"):
+            hint = "a site without training data can only be one of evaluation.external_sites"
+            raise TaskError("the script passes pooled an array without rows", hint=hint, public=True)
         if call is None or call.name != name:
             raise malformed()
         labels = request.field("labels", dict)

@@ -100,7 +100,9 @@ def data(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
     if summary.row_rule:
         statements.append(Statement(quote(summary.row_rule), "Missing values"))
     if summary.only_tests:
-        statements.append(Statement("all records", "Test set"))
+        statements.append(
+            Statement("the code chooses it" if summary.code_kind == "script" else "all records", "Test set")
+        )
     elif summary.holdout:
         statements.append(Statement(f"chosen by {quote_all(_assignments(summary.holdout))}", "Test set"))
     return Section("data", "Which data is used", [*statements, *findings], origin=origin_of(summary))

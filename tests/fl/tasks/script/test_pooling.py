@@ -167,6 +167,11 @@ def test_a_late_or_repeated_call_is_refused(make_site, source, problem):
     assert problem in site.failure()
 
 
+def test_classes_of_an_array_without_rows_are_no_malformed_message(make_site):
+    site = make_site(script(before='from fedfleet_script import pooled; pooled("a", counts=[], classes=[])'))
+    assert "an array without rows" in site.failure(CheckData())
+
+
 RANKS = """\
 import os, sys
 import numpy as np, torch

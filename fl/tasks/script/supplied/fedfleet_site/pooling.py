@@ -22,6 +22,7 @@ def values_of(call: api.PooledCall) -> api.Pooled:
         raise api.UsageError("pooled_name", call.name)
     _names.add(call.name)
     request: dict[str, Any] = {"kind": "pooled", "name": call.name, "call": call.description(), "labels": call.labels()}
+    request["is_empty"] = not call.num_rows
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         request["checksum"] = _checksum(call)
     connection = Connection()
