@@ -93,6 +93,16 @@ class Layout:
         start = 0
         return {name: slice(start, start := start + math.prod(shape)) for name, shape in self.entries}
 
+    def redacted_difference(self, own: Layout) -> str:
+        """As ``difference``, but without a name or shape of a site's own model, which may come from its records."""
+        own_shapes = dict(own.entries)
+        for name, shape in self.entries:
+            if name not in own_shapes:
+                return f"it lacks {name}"
+            if own_shapes[name] != shape:
+                return f"its {name} does not have the shape {list(shape)}"
+        return "it has an additional tensor"
+
     def difference(self, other: Layout) -> str | None:
         """Describe the first difference from another layout; return ``None`` if they are equal."""
         own_shapes, other_shapes = dict(self.entries), dict(other.entries)

@@ -36,7 +36,7 @@ class Comparison:
     Attributes:
         sites: The sites that were compared.
         sums: For each digest, the sum that only the sender can interpret.
-        odd_site: The site whose frozen base differs from the one that all others have; empty if there is none.
+        odd_site: The site whose outline or base differs from the one that all others have; empty if there is none.
     """
 
     sites: tuple[str, ...]
@@ -54,13 +54,16 @@ class InitialSums:
         self._numbers = itertools.count(1)
 
     def compare(
-        self, build: InitialStep, outline: Outline, sites: Sequence[str], excluded: dict[str, str]
+        self, build: InitialStep, outline: Outline | None, sites: Sequence[str], excluded: dict[str, str]
     ) -> Comparison:
-        """Compare the sites' models for the first of them.
+        """Compare the sites' models for the first of them; without ``outline``, only their names and shapes.
 
         Raises:
             TooFewSitesError: If too few sites take part, or one drops out after it has dealt its shares.
         """
+        if outline is None:
+            step = build.as_step(CompareModels, outline="", sender=sites[0], sites=tuple(sites))
+            return self.compare_digests(step, 1, sites, excluded, without=sites)
         left_out = tuple(sites) if base_of(outline.names) else ()
         step = build.as_step(CompareModels, outline=outline.digest, sender=sites[0], sites=left_out)
         return self.compare_digests(step, len(outline.names), sites, excluded, without=left_out)

@@ -27,7 +27,7 @@ INTEGERS = "integers"
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
 OUTLINE = "outline"
-"""In the report of ``DescribeModel``: the encoded ``fl.tasks.weights.outline.Outline``."""
+"""In the report of ``DescribeModel``: the encoded ``fl.tasks.weights.outline.Outline``, or ``None``."""
 BASE_ENTRY = "base entry"
 """In the report of ``SendIdentical``: the entry with the frozen base's digest, if all sites have that base."""
 
@@ -165,7 +165,10 @@ class InitialStep(Preparation):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DescribeModel(InitialStep):
-    """Report the model's names and shapes."""
+    """Report the model's names and shapes. If they may depend on the data, that needs a ``proof``."""
+
+    proof: str = ""
+    """The sum of a comparison of the outlines."""
 
     only_local: bool = False
     """Report only the names of its local tensors, because the run has an initial model."""
@@ -178,13 +181,13 @@ class CompareModels(InitialStep):
     """Add the digests of the model's tensors to a masked comparison; see ``fl.secagg.comparison``."""
 
     outline: str
-    """The digest of the names and shapes that the model must have."""
+    """The digest of the names and shapes that the model must have. If it is empty, only these are compared."""
 
     sender: str
     """The site that can verify the sums."""
 
     sites: tuple[str, ...] = ()
-    """The frozen base is also compared without each of these sites, which finds a single damaged copy."""
+    """The outline, or else the frozen base, is also compared without each of these sites, to find one that differs."""
 
     key: ClassVar[str] = "compare_models"
 

@@ -26,7 +26,7 @@ from fl.tasks.personalisation.site import initial_arrays
 from fl.tasks.trainer.torch_trainer import TorchTrainer
 from fl.tasks.weights import provenance
 from fl.tasks.weights.frozen import LOCAL, base_of
-from fl.tasks.weights.outline import Outline, without_digest
+from fl.tasks.weights.outline import SHAPES_HINT, Outline, without_digest
 from fl.worker.job import Result, WorkerJob
 
 
@@ -113,28 +113,40 @@ def _describe(job: WorkerJob, step: operations.DescribeModel, trainer: Trainer) 
     for name, array in arrays.items():
         if not np.isfinite(array).all():
             raise TaskError(f"{name} contains NaN or infinity", public=True)
+    outline = Outline.of(Layout.of(arrays))
+    if arrays and provenance.may_depend_on_data(job.task, job.site) and not _is_proved(job, step.proof, outline):
+        return Result(report={operations.OUTLINE: None})
     integers = {} if step.base else _integers(job, arrays, trainer)
-    return Result(report={operations.OUTLINE: Outline.of(Layout.of(arrays)).encode(), **integers})
+    return Result(report={operations.OUTLINE: outline.encode(), **integers})
+
+
+def _is_proved(job: WorkerJob, proof: str, outline: Outline) -> bool:
+    if not proof:
+        return False
+    from fl.worker import comparisons
+
+    return bool(comparisons.proved_slots(job, [proof], [outline.digest.encode()]))
 
 
 def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> Result:
     from fl.secagg import comparison
     from fl.worker import comparisons
 
-    if Outline.of(Layout.of(arrays)).digest != step.outline:
-        raise TaskError(
-            "the site's model has other tensors or shapes than the run's",
-            hint="they must not depend on a site's data; pass a size, such as the classes, as an option",
-            public=True,
-        )
-    site = job.site.id
-    digests = _digests(arrays)
-    metrics = comparisons.terms(job, step.sender, digests.values())
-    if (base := base_of(arrays)) and len(job.pair_keys) >= MIN_SITES:
-        for left_out in set(step.sites) - {site}:
+    outline = Outline.of(Layout.of(arrays)).digest
+    if not step.outline:
+        digests = [searched := outline.encode()]
+    elif step.outline == outline:
+        by_name = _digests(arrays)
+        digests = list(by_name.values())
+        searched = by_name[base.entry] if (base := base_of(arrays)) else b""
+    else:
+        raise TaskError("the site's model has other tensors or shapes than the run's", hint=SHAPES_HINT, public=True)
+    metrics = comparisons.terms(job, step.sender, digests)
+    if searched and len(job.pair_keys) >= MIN_SITES:
+        for left_out in set(step.sites) - {job.site.id}:
             others = {other: key for other, key in job.pair_keys.items() if other != left_out}
-            digest = f"without {left_out}".encode() + digests[base.entry]
-            metrics |= comparison.as_metrics(f"without {left_out}", comparison.term(site, others, digest))
+            words = comparison.term(job.site.id, others, f"without {left_out}".encode() + searched)
+            metrics |= comparison.as_metrics(f"without {left_out}", words)
     return Result(vector_P=np.zeros(1, np.float32), num_examples=1, metrics=metrics)
 
 

@@ -3,8 +3,8 @@
 One site sends the model of a built-in task, which depends only on the seed. Custom code may have built any tensor from
 its site's records, so a masked run takes these steps, which ``fl.worker.initial_model`` answers:
 
-1. One site describes the model's names and shapes.
-2. The sites compare their tensors in a masked sum (``fl.secagg.comparison``).
+1. The sites compare the names and shapes in a masked sum. One of them verifies that sum, and describes the model.
+2. The sites compare their tensors in another (``fl.secagg.comparison``).
 3. One of them verifies that sum, and sends the tensors that it proves identical at all of them.
 4. Any other tensor starts as its masked mean.
 
@@ -47,14 +47,14 @@ from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted, join_names
 from fl.tasks.weights import sent_base
 from fl.tasks.weights.frozen import FrozenBase, base_of, local_names
-from fl.tasks.weights.outline import Outline, without_digest
+from fl.tasks.weights.outline import SHAPES_HINT, Outline, without_digest
 from fl.workflows import complete_model
 from fl.workflows.retry import CohortPolicy
 from fl.workflows.workflow import Runner
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
-    from fl.aggregation.initial_sums import InitialSums
+    from fl.aggregation.initial_sums import Comparison, InitialSums
 
 T = TypeVar("T")
 
@@ -99,6 +99,10 @@ class _Sent:
     integers: object
 
 
+class _OutlinesDifferError(RunError):
+    """The sites' models have no common names and shapes."""
+
+
 class _BasesDifferError(Exception):
     """The sites have no common frozen base."""
 
@@ -124,7 +128,7 @@ class InitialModel:
         self._protects = config.privacy.protects if config.privacy else ""
         self._is_custom = ":" in config.task["name"]
         self._odd_sites: dict[str, str] = {}
-        """The sites with another frozen base than all others."""
+        """The sites with other shapes, or another frozen base, than all others."""
 
     def create(self, store: Store) -> Created:
         """Get the model, and store it.
@@ -155,7 +159,7 @@ class InitialModel:
         """Return the tensors that stay at the sites. The site also refuses a model that cannot train privately."""
         step = DescribeModel(protects=self._protects, only_local=True)
         _, (outline, _) = next(self._in_turn(step, _outline_in))
-        return local_names(dict(outline.layout.entries))
+        return local_names(dict(outline.layout.entries)) if outline else ()
 
     def fetch_base(self, trained: Layout, first: str) -> None:
         """Store the frozen tensors for ``complete_model``. ``first`` is the site to ask first in an unmasked run."""
@@ -230,18 +234,13 @@ class InitialModel:
 
     def _masked(self, build: DescribeModel, stack: contextlib.ExitStack, trained: Collection[str] = ()) -> _Pooled:
         """Return the sites' model. For a base, the tensors in ``trained`` that differ are zeros instead of a mean."""
-        descriptions = (described for _, described in self._in_turn(build, _outline_in))
-        outline, integers = next(descriptions)
-        if build.base and not outline.names:  # the task assigns the roles itself
+        _, described = next(self._in_turn(build, _outline_in))  # which also waits until a site can build the model
+        if build.base and described[0] and not described[0].names:  # the task assigns the roles itself
             return _Pooled(arrays={}, integers=None, sites=(), averaged=())
-        is_first = True
 
         def attempt(online: Sequence[str]) -> _Pooled:
-            nonlocal outline, integers, is_first
-            if not is_first:  # the site that described the model may be the one whose model differs
-                outline, integers = next(descriptions, (outline, integers))
-            is_first = False
             excluded = dict(self._odd_sites)
+            outline, integers = self._common_outline(build, online, excluded)
             sites, arrays = self._identical(build, outline, online, excluded, stack)
             with_digest = {without_digest(name): name for name in arrays}
             entries = [(with_digest.get(name, name), shape) for name, shape in outline.layout.entries]
@@ -260,6 +259,27 @@ class InitialModel:
         hint = "the journal records each site's error; a run with run.initial_model needs no comparison"
         return runner.retry("comparing the sites' initial models", self._online, attempt, await_hours=False, hint=hint)
 
+    def _common_outline(
+        self, build: DescribeModel, online: Sequence[str], excluded: dict[str, str]
+    ) -> tuple[Outline, object]:
+        """Return the names and shapes that all sites have, and the names of the integer buffers.
+
+        Raises:
+            RunError: If they differ.
+        """
+        while True:
+            sender, compared = self._compare(build, None, online, excluded)
+            for reply in self._aggregator.ask(dataclasses.replace(build, proof=compared.sums[0]), [sender], excluded):
+                try:
+                    outline, integers = _outline_in(reply)
+                except spool.UnusableError as err:
+                    self._aggregator.exclude(reply, err.failure, excluded)
+                    continue
+                if outline is None:
+                    raise _OutlinesDifferError("the sites' models have different tensors or shapes", hint=SHAPES_HINT)
+                return outline, integers
+            excluded.setdefault(sender, "did not describe the model")
+
     def _identical(
         self,
         build: DescribeModel,
@@ -268,7 +288,20 @@ class InitialModel:
         excluded: dict[str, str],
         stack: contextlib.ExitStack,
     ) -> tuple[tuple[str, ...], dict[str, F32]]:
-        """Return the sites that were compared, and their identical arrays, including the entry of a frozen base.
+        """Return the sites that were compared, and their identical arrays, including the entry of a frozen base."""
+        while True:
+            sender, compared = self._compare(build, outline, online, excluded)
+            for reply in self._aggregator.ask(build.as_step(SendIdentical, sums=compared.sums), [sender], excluded):
+                try:
+                    return compared.sites, self._identical_in(reply, outline, stack)
+                except spool.UnusableError as err:
+                    self._aggregator.exclude(reply, err.failure, excluded)
+            excluded.setdefault(sender, "did not send the identical tensors")
+
+    def _compare(
+        self, build: DescribeModel, outline: Outline | None, online: Sequence[str], excluded: dict[str, str]
+    ) -> tuple[str, Comparison]:
+        """Return the site that can verify a comparison, and its result. Without ``outline``, outlines are compared.
 
         A comparison allows no dropouts, so it is repeated for as long as each attempt excludes a site.
         """
@@ -285,15 +318,12 @@ class InitialModel:
                     raise
                 continue
             if compared.odd_site:
-                self._odd_sites[compared.odd_site] = excluded[compared.odd_site] = "has another frozen base"
-                continue
-            sender = [site for site in sites[:1] if site in compared.sites]
-            for reply in self._aggregator.ask(build.as_step(SendIdentical, sums=compared.sums), sender, excluded):
-                try:
-                    return compared.sites, self._identical_in(reply, outline, stack)
-                except spool.UnusableError as err:
-                    self._aggregator.exclude(reply, err.failure, excluded)
-            excluded.setdefault(sites[0], "did not send the identical tensors")
+                reason = "has another frozen base" if outline else "has a model with other tensors or shapes"
+                self._odd_sites[compared.odd_site] = excluded[compared.odd_site] = reason
+            elif sites[0] in compared.sites:
+                return sites[0], compared
+            else:
+                excluded.setdefault(sites[0], "did not compare its model")
 
     def _identical_in(self, reply: Reply, outline: Outline, stack: contextlib.ExitStack) -> dict[str, F32]:
         arrays: dict[str, F32] = {}
@@ -317,7 +347,7 @@ class InitialModel:
                 arrays = self._masked(DescribeModel(base=base.entry), stack, shapes).arrays
                 if arrays:
                     complete_model.store_base(self._exchange.journal, arrays, base, trained)
-        except (TooFewSitesError, _BasesDifferError, spool.UnusableError):
+        except (TooFewSitesError, _OutlinesDifferError, _BasesDifferError, spool.UnusableError):
             self._exchange.warn(complete_model.INCOMPLETE)
 
     # ---- without secure aggregation ----
@@ -461,9 +491,10 @@ def _model_in(reply: Reply) -> tuple[Arrays, object]:
     return reply.arrays or {}, reply.report.get(operations.INTEGERS)
 
 
-def _outline_in(reply: Reply) -> tuple[Outline, object]:
+def _outline_in(reply: Reply) -> tuple[Outline | None, object]:
+    entries = reply.report.get(operations.OUTLINE)
     try:
-        return Outline.decode(reply.report.get(operations.OUTLINE)), reply.report.get(operations.INTEGERS)
+        return None if entries is None else Outline.decode(entries), reply.report.get(operations.INTEGERS)
     except (TypeError, ValueError, OverflowError) as err:
         raise spool.UnusableError("malformed", f"the model's names and shapes are invalid: {err}"[:256]) from err
 

@@ -99,15 +99,10 @@ def _check_shapes(expected: Mapping[str, tuple[int, ...]], own: Mapping[str, tup
     """Raise a ``TaskError`` for a difference. Only the run's names and shapes leave, since others come from data."""
     if expected == own:
         return
-    name = next(name for name in (*expected, *own) if expected.get(name) != own.get(name))
-    if name not in own:
-        difference = detail = f"it lacks {name}"
-    elif name not in expected:
-        difference = "it has an additional tensor"
-        detail = f"{difference}, {name}"
-    else:
-        difference = f"its {name} does not have the shape {list(expected[name])}"
-        detail = f"{difference}, but {list(own[name])}"
+    run_layout = Layout(tuple(expected.items()))
+    own_layout = Layout(tuple(own.items()))
+    detail = run_layout.difference(own_layout)
+    difference = run_layout.redacted_difference(own_layout)
     problem = "the script's model differs from the run's"
     hint = "its tensors must not depend on a site's data; pass a size, such as the classes, as an argument"
     raise TaskError(f"{problem}: {detail}", hint=hint, public=f"{problem}: {difference}; {hint}")

@@ -352,11 +352,11 @@ def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase |
     shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()} | ({base.entry: (0,)} if base else {})
     received_layout = Layout.of(arrays)
     if shapes != dict(received_layout.entries):
-        raise TaskError(
-            f"these parameters do not match this model: {Layout(tuple(shapes.items())).difference(received_layout)}",
-            hint="the centre and the sites must use the same task with the same options",
-            public=True,
-        )
+        own_layout = Layout(tuple(shapes.items()))
+        problem = "these parameters do not match this model"
+        hint = "the centre and the sites must use the same task with the same options"
+        public = f"{problem}: {received_layout.redacted_difference(own_layout)}; {hint}"
+        raise TaskError(f"{problem}: {own_layout.difference(received_layout)}", hint=hint, public=public)
     with torch.no_grad(), warnings.catch_warnings(action="ignore", category=UserWarning):  # about read-only maps
         for name, tensor in tensors.items():
             values = torch.from_numpy(np.asarray(arrays[name], order="C"))

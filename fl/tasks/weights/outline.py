@@ -11,6 +11,8 @@ from fl.tasks.weights.frozen import base_of
 
 _HIDDEN_DIGEST = "0" * 64
 
+SHAPES_HINT = "they must not depend on a site's data; pass a size, such as the classes, as an option or argument"
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outline:

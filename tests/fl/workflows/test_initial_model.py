@@ -55,11 +55,15 @@ class Prototypes(fl.Task):
     frozen: str = ""
     """``pretrained``, ``data``, or the sites whose pretrained file is damaged."""
     scale: float = 1.0
+    rare_class: str = ""
+    """The sites whose records have a further class."""
 
     def model(self):
         model = Network()
         site = fl.current_site().id
         rows = torch.from_numpy(records(site))
+        if site in self.rare_class.split():
+            model.head = nn.Linear(3, 77)
         if self.from_data:
             model.register_buffer("mean", rows.mean(0) * self.scale)
             model.register_buffer("oldest", rows[:, 0].argsort()[-2:])
@@ -234,10 +238,24 @@ def test_a_site_may_drop_out_at_any_step(tmp_path, site, step, stage):
     config, sites, credentials = federation(tmp_path)
     failing(sites, lambda name, request: (name, type(operation_of(request)), request.stage) == (site, step, stage))
     state, model = run(tmp_path, config, sites, credentials)
-    others = "abcd" if step is operations.DescribeModel else "abcd".replace(site, "")
+    others = "abcd".replace(site, "")
     assert state.initialised.sites == tuple(others)
     np.testing.assert_allclose(model["prototypes"], mean_of(lambda rows: rows[:4], others), rtol=3e-7)
     np.testing.assert_array_equal(model["backbone.weight"], PRETRAINED)
+
+
+@pytest.mark.parametrize(("names", "rare_class"), [("abc", "a"), ("abcde", "a c"), ("abcd", "a")])
+def test_a_size_from_one_sites_records_stays_there(tmp_path, names, rare_class):
+    config, sites, credentials = federation(tmp_path, names=names, rare_class=rare_class)
+    if names == "abcd":
+        state, _ = run(tmp_path, config, sites, credentials)
+        assert (state.status, state.initialised.sites) == ("completed", ("b", "c", "d"))
+        assert any("does not have the shape [2, 3]" in reply.failure.reason for reply in sites.seen if reply.failure)
+    else:
+        with pytest.raises(RunError, match="the sites' models have different tensors or shapes"):
+            run(tmp_path, config, sites, credentials)
+    texts = [f"{reply.report.get(operations.OUTLINE)} {reply.failure}" for reply in sites.seen]
+    assert not any("77" in text for text in texts)
 
 
 def test_two_sites_send_no_tensor(tmp_path):
