@@ -134,16 +134,16 @@ def thin_round(quick: bool) -> Iterator[Row]:
     """A secure round of 100 MB with thin transfers, with 100 Mbit/s and 30 ms for each site, against NVIDIA FLARE.
 
     FLARE's rounds are unmasked, at as many sites with the same connections. Its quantisers with 8 and 4 bits need CUDA.
+    Neither system's processes are sampled, because that would compete with them for the cores.
     """
     megabytes = 5 if quick else 100
     thin = Costs()
     with _distant_federation() as centre:
-        _measure(centre, thin, "thin", megabytes, rounds=2 if quick else 6)
+        _measure(centre, thin, "thin", megabytes, rounds=2 if quick else 6, counts_cpu=False)
     limit_s = 2 * 2 * megabytes * MB / BITS_PER_S
-    unit = f"s: {thin.round_s}, with {thin.cpu_s} CPU-s"
-    yield Row("thin_round", thin.round_s.median, unit, "–", f"{limit_s:.1f} s", "–", True)
+    yield Row("thin_round", thin.round_s.median, f"s: {thin.round_s}", "–", f"{limit_s:.1f} s", "–", True)
     for quantisation in ("", "float16", "adaquant"):
-        flare_s = Sample(_on_flare(megabytes, 3, Watch(), SITES, (RTT_S, BITS_PER_S, quantisation)))
+        flare_s = Sample(_on_flare(megabytes, 3, None, SITES, (RTT_S, BITS_PER_S, quantisation)))
         if not quantisation and flare_s.median < 4 * limit_s:
             raise RuntimeError("FLARE's rounds were faster than the connection, so its sites have bypassed the relays")
         ratio = thin.round_s.median / flare_s.median
@@ -179,6 +179,7 @@ def _measure(
     rounds: int,
     sites: int = SITES,
     wait_s: float = 0.0,
+    counts_cpu: bool = True,
     on_sample: Callable[[], None] = lambda: None,
 ) -> None:
     """Add ``rounds`` rounds of one run to ``costs``."""
@@ -193,7 +194,7 @@ def _measure(
     samples: dict[float, Counter[str]] = {}
 
     def sample(_: int) -> None:
-        samples[time.time()] = _cpu_s_by_part(centre)
+        samples[time.time()] = _cpu_s_by_part(centre) if counts_cpu else Counter()
         on_sample()
 
     journal = centre.complete(config, sample)
@@ -218,14 +219,15 @@ def _cpu_s_by_part(centre: Deployment) -> Counter[str]:
 
 
 def _on_flare(
-    megabytes: int, rounds: int, memory: Watch, sites: int = FLARE_SITES, connection: Sequence[object] = ()
+    megabytes: int, rounds: int, memory: Watch | None, sites: int = FLARE_SITES, connection: Sequence[object] = ()
 ) -> list[float]:
     """Return the seconds of each round. ``apps/flare/exchange.py`` describes ``connection``."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         arguments = (name, megabytes * MB, rounds, sites, *connection)
         with flare.running("exchange.py", "job", *arguments, folder=Path(name)) as process:
             while process.poll() is None:
-                memory.look()
+                if memory:
+                    memory.look()
                 time.sleep(0.25)
         received_s = np.array([np.loadtxt(path) for path in Path(name).glob("site-*.times")])
     if received_s.shape != (sites, rounds + 1):
