@@ -73,6 +73,7 @@ ELSEWHERE = {
     ),
     "a registry": ("pip install ", "skopeo ", "podman build ", "cp ../my-app/", "PYTHON=python3.11 "),
     "a Ray cluster": ("fl sim run skewed-labels --ray-", "fl sim sweep skewed-labels --seeds 1-10 --ray-"),
+    "a published release": ("repository=OWNER/", "verify() ", "verify ", "image=ghcr.io/"),
     "a GPU": ("fl site selftest --require-gpu",),
     "a rolled-out fleet": ("fl fleet apply fleet.yaml --site ", "fl run start secure.toml"),
 }
