@@ -109,7 +109,7 @@ class SecureCollector:
         known = self.masking.roster()
         refused = self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
-        if (spent := self._spent_ranges(number)) and spent.profile == THIN:
+        if (spent := self._spent_ranges(number)) and spent.thin and spent.thin.ranges:
             reasons |= dict.fromkeys(thin_rounds.newcomers(self.journal.state, number, sites), _NO_SHARE)
         return reasons | {site: NOT_IN_ROSTER for site in sites if site not in known}
 
@@ -395,6 +395,7 @@ class SecureCollector:
         warnings = clipping.of_sum(
             number, result, section, session.config, layout, self._ranges, keys, is_uniform=is_uniform
         )
+        warnings += thin_rounds.clipping_warnings(number, session.config, result)
         if self.config.round.work == "equal_time" and number > 1:
             warnings.append(
                 'secure aggregation divides the work differently: round.work = "equal_time" sees only when each update '

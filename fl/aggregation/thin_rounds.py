@@ -1,7 +1,7 @@
 """Chooses the ring and the ranges of each round of a thin run; see ``docs/design/thin-transfers.md``.
 
-Both follow from the journal's previous sum, so a resumed run chooses the same. The one-byte ring needs a cohort whose
-sites are all in that sum, because only then is its weight a bound on theirs.
+Both follow from the journal's previous sum, so a resumed run chooses the same. A rotated ring needs a cohort whose
+sites are all in that sum, because its weight and its ranges say nothing about another site, which may be far larger.
 """
 
 from __future__ import annotations
@@ -38,10 +38,11 @@ def profile_of(state: RunState, opened: RoundOpened) -> str:
     previous = _previous_sum(state, opened.round)
     if previous is None or len(opened.cohort) > PROFILES["packed16"].max_sites:
         return "standard"
+    if newcomers(state, opened.round, opened.cohort):
+        return "standard"
     may_lack_weights = any(previous.round <= reset.last_round for reset in state.state_resets)
     fits_one_byte = (
         len(opened.cohort) <= PROFILES[THIN].max_sites
-        and set(opened.cohort) <= set(previous.survivors)
         and has_enough_steps(state, opened.round, opened.cohort)
         and not (may_lack_weights or state.round(opened.round).has_lost_contributors)
     )
@@ -64,7 +65,7 @@ def with_terms(ranges: Ranges, state: RunState, opened: RoundOpened, *, seed: in
     if previous is None or previous.thin is None:
         return dataclasses.replace(ranges, profile=profile, thin=ThinTerms(total=first_total))
     total = previous.thin.weight
-    if profile != THIN:  # the cohort may have other sites
+    if profile == "standard":  # the cohort may have other sites
         total = math.ceil(total * len(opened.cohort) / len(previous.survivors))
     dropped_bits = max(0, total.bit_length() - TOTAL_BITS)
     terms = ThinTerms(
@@ -79,6 +80,24 @@ def newcomers(state: RunState, number: int, sites: Collection[str]) -> list[str]
     """Return those of the sites that are not in the previous round's sum."""
     previous = _previous_sum(state, number)
     return [site for site in sites if previous and site not in previous.survivors]
+
+
+def clipping_warnings(number: int, config: RoundConfig, result: RoundSum) -> list[str]:
+    """Return a warning if most of a round's updates were in pieces whose typical value exceeds their range."""
+    if not (config.thin and config.thin.ranges and result.spread):
+        return []
+    clipped = total = 0.0
+    for piece, square, limit in zip(
+        pieces_of(config.sizes), result.spread.mean_squares, config.thin.ranges, strict=True
+    ):
+        total += square * piece.size
+        clipped += square * piece.size if square > limit**2 else 0.0
+    if clipped <= total / 2:
+        return []
+    return [
+        f"thin transfers held back much of a round's updates: they grew too fast in round {number}; the sites add the "
+        'rest to the next round, if there is one, which can overshoot; if that matters, use secagg.profile = "standard"'
+    ]
 
 
 def summary_of(config: RoundConfig, result: RoundSum, buffers: tuple[int, ...]) -> ThinSum:

@@ -150,8 +150,19 @@ def test_ten_sites_transfer_two_bytes_for_each_parameter_and_get_the_centres_fil
 
 def test_what_the_range_clips_arrives_later_without_another_attempt(tmp_path):
     sites = ThinSites(tmp_path, Drift(scales=(0.01, 100.0, 0.01, 0.01, 0.01))).run()
-    assert (sites.attempts, sites.state.warnings) == ([1] * 5, [])
+    (warning,) = sites.state.warnings
+    assert "they grew too fast in round 2" in warning
+    assert sites.attempts == [1] * 5
     assert sites.error() < 0.01 * 10_000  # the download's rounding of the large change
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("absent", [{"site-1": (2,)}, {"site-4": (3, 4), "site-5": (3, 4)}], ids=["large", "small"])
+def test_a_large_site_keeps_its_share_whichever_sites_were_in_the_previous_sum(tmp_path, absent):
+    sites = ThinSites(tmp_path, Drift(sizes=(1000, 10, 10, 10, 10), scales=(0.01,) * 3))
+    for site, numbers in absent.items():
+        sites.sites[site].silent_at = {(number, 0, "advertise") for number in numbers}
+    assert sites.run().error() < 0.03
 
 
 def test_buffers_keep_their_precision_and_sites_learn_only_a_rough_total(tmp_path):
@@ -182,7 +193,7 @@ def test_after_a_dropout_the_round_is_thin_and_the_returning_site_costs_one_wide
     sites = ThinSites(tmp_path, Drift(sizes=(30, 30, 20, 20), scales=(0.01,) * 5))
     sites.sites["site-2"].silent_at = {(3, 0, stage)}
     sites.run()
-    assert (sites.rings, sites.attempts) == (["standard", "thin", "thin", "packed16", "thin"], [1] * 5)
+    assert (sites.rings, sites.attempts) == (["standard", "thin", "thin", "standard", "thin"], [1] * 5)
     assert [len(total.survivors) for total in sites.sums] == [4, 4, 3, 4, 4]
     assert sites.error() < 0.08
 
