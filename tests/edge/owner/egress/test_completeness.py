@@ -64,7 +64,8 @@ LINK_FIELDS = {
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
     "Envelope": "head objects object_file files error | prefetch stage is_query transfer",
-    "Transfer": "| down_bytes up_bytes deadline_s is_flexible base",
+    "Transfer": "| down_bytes up_bytes deadline_s is_flexible base difference",
+    "Difference": "| file old_model new_model",
     "ErrorDetails": "cause | until_s study",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
     " node_proof revision",
