@@ -129,7 +129,8 @@ def allowed_by_silence(tables: Tables, *, restricts_columns: bool = False) -> di
 def as_in_0_5(tables: Tables, *, restricts_columns: bool = False) -> dict[str, Any]:
     """Return a file of today's format that means what this valid one did in 0.5.0, as for a logged policy."""
     defaults = _former_defaults(tables, restricts_columns=restricts_columns)
-    written = _with_defaults(tables, [*defaults, ("approvals", "enabled", False)])
+    narrower = [("approvals", "enabled", False), ("secagg", "profiles", ["standard", "packed16"])]
+    written = _with_defaults(tables, [*defaults, *narrower])
     today = translated(tables)
     implied = [(table, key, value) for table in ("apps", "data") for key, value in today.get(table, {}).items()]
     return {"version": FORMAT, **_with_defaults(written, implied)}
