@@ -8,6 +8,7 @@ import typer
 
 from fl.errors import BusyError, RunError, StorageError, UnreachableError
 from server.client import Client
+from server.client.client import Event
 from server.commands.run import run_client
 from server.store.tables import Metric
 from tests.support import control_planes, seeds
@@ -92,7 +93,7 @@ def test_a_run_is_followed_across_a_restart_of_the_control_plane(client, lost, m
         return answers(name)
 
     monkeypatch.setattr(client, "run", run)
-    monkeypatch.setattr(client, "events", lambda **_: (None for _ in range(3)))
+    monkeypatch.setattr(client, "events", lambda **_: (Event("alive", {}) for _ in range(3)))
     with pytest.raises(RunError, match="auroc of its last evaluation is not finite"):
         run_client.follow(client, lost, None, follow=True, as_json=False)
     stderr = capsys.readouterr().err

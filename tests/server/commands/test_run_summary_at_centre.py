@@ -11,6 +11,7 @@ from fl.errors import RunError
 from fl.journal.event_log import load_config
 from server import web
 from server.client import Client
+from server.client.client import Event
 from server.commands.run import offline, run_client
 from server.scheduler.ingest import Ingest
 from tests.support import control_planes
@@ -53,7 +54,7 @@ def client(tmp_path_factory):
 
 
 def test_following_a_run_ends_with_its_findings(client, monkeypatch, capsys):
-    monkeypatch.setattr(client, "events", lambda **_: (None for _ in range(3)))
+    monkeypatch.setattr(client, "events", lambda **_: (Event("alive", {}) for _ in range(3)))
     with pytest.raises(RunError, match=UNDEFINED):
         run_client.follow(client, "troubled", None, follow=True, as_json=False)
     err = capsys.readouterr().err

@@ -24,6 +24,7 @@ from fl.report.facts.gather import gather
 from fl.report.render.page import render
 from server import journals, web
 from server.client import Client
+from server.client.client import Event
 from server.commands import status
 from server.commands.run import run_client, run_list
 from server.home import Home
@@ -247,7 +248,7 @@ def test_a_missing_site_is_named_with_its_error(client, capsys, monkeypatch):
     name = NAMES["completed_without_sites"]
     (message,) = (message for message in client.notifications if message.subject == name)
     assert message.summary == f"run {name} completed without oslo; oslo never trained: {NO_COLUMN}"
-    monkeypatch.setattr(client, "events", lambda **_: (None for _ in range(1)))
+    monkeypatch.setattr(client, "events", lambda **_: (Event("alive", {}) for _ in range(1)))
     run_client.follow(client, name, None, follow=True, as_json=False)
     err = capsys.readouterr().err
     assert "run completed without oslo: 2 of 2 rounds" in err
