@@ -18,6 +18,7 @@ from fl.report.facts.gather import gather
 from fl.report.render import page
 from server import web
 from server.client import Client
+from server.client.client import Event
 from server.commands.run import exports, offline, run_client, run_list
 from server.scheduler import recover
 from server.store.tables import Run
@@ -86,7 +87,7 @@ def test_every_interface_gives_the_same_result(centre, capsys, name):
         lambda **options: offline.show(centre.runs.parent, name, **options),
     ]
     with pytest.MonkeyPatch.context() as patch:  # the test client cannot stream events
-        patch.setattr(centre.client, "events", lambda **_: (event for event in [None]))
+        patch.setattr(centre.client, "events", lambda **_: (event for event in [Event("alive", {})]))
         for command in commands:
             text = printed(capsys, command, as_json=False)
             assert str(result) in text
