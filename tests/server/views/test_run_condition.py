@@ -295,7 +295,7 @@ def test_a_run_that_fails_while_it_is_first_read_shows_its_error_and_advice_that
         with centre.control_plane.store.write() as session:
             run = session.get_one(Run, 1)
             run.state, run.reason, run.cause = "failed", reason, cause
-        yield None
+        yield Event("alive", {})
 
     monkeypatch.setattr(centre, "events", fail)
     with pytest.raises(RunError) as raised:
