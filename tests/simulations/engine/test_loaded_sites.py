@@ -12,7 +12,7 @@ import pytest
 import fl
 from fl.data.tables import text
 from fl.tasks.builtin.tabular_data import TabularData
-from simulations.engine import memory
+from simulations.engine import choose, memory
 
 SOURCE = """
 import functools, os
@@ -107,7 +107,14 @@ def test_a_site_reads_each_set_once_after_the_check_for_identical_data(notebook)
     ],
     ids=str,
 )
-def test_more_rounds_need_no_more_reads_and_the_model_is_the_same(notebook, settings):
+def test_more_rounds_need_no_more_reads_and_the_model_is_the_same(notebook, settings, monkeypatch):
+    measure = choose._Trial._measure
+
+    def in_constant_time(*arguments):  # the trial's times decide which sites it reads
+        measure(*arguments)
+        return 0.001
+
+    monkeypatch.setattr(choose._Trial, "_measure", in_constant_time)
     notebook.simulate(settings, rounds=2)
     reads = notebook.reads
     kept = notebook.simulate(settings, rounds=4)
