@@ -86,7 +86,7 @@ def selftest(
 
 
 def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
-    """List what this release will change for the policy, studies and data.
+    """List what this release will change for this site's work and data.
 
     Run it from the new release before that starts. It changes nothing, so the site may keep running.
     Exits with status 2 if something would stop.

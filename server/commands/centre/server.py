@@ -183,7 +183,7 @@ def rotate_ca(
 
 @app.command("check-upgrade")
 def check_upgrade(home: HomeOption = None, as_json: AsJson = False) -> int:
-    """List what this release will change for the stored runs and pipelines.
+    """List what this release will change for stored runs and pipelines.
 
     Run it from the new release before that starts. It changes nothing, so the centre may keep running.
     Exits with status 2 if something would stop.

@@ -104,6 +104,7 @@ def test_the_printed_lines_allow_what_the_file_allowed_and_no_more(tmp_path, cap
         tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
     former = upgrade.as_in_0_5(tomllib.loads(text))
     del former["approvals"]["enabled"]
+    former["secagg"]["profiles"].append("thin")  # new since then, and in every policy that lists no profiles
     assert Policy.from_tables(tables) == Policy.from_tables(former)
     file.write_text(tomli_w.dumps(tables))
     after = owner.json("policy", "check", file)
