@@ -124,7 +124,7 @@ class BaseEngine(abc.ABC):
         checkpoint.verify(self.journal)
 
     def _fail(self, error: RunError) -> None:
-        self._end("failed", error.message, error.cause)
+        self._end("failed", error.message_with_hint, error.cause)
 
     def _end(self, status: str, reason: str, cause: Cause | None = None) -> None:
         spool.discard_sums(self.journal)

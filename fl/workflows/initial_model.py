@@ -276,7 +276,7 @@ class InitialModel:
                     self._aggregator.exclude(reply, err.failure, excluded)
                     continue
                 if outline is None:
-                    raise _OutlinesDifferError(f"the sites' models have different tensors or shapes; {SHAPES_HINT}")
+                    raise _OutlinesDifferError("the sites' models have different tensors or shapes", hint=SHAPES_HINT)
                 return outline, integers
             excluded.setdefault(sender, "did not describe the model")
 

@@ -103,6 +103,6 @@ class Agreement:
 def _difference(what: str, groups: Sequence[Sequence[str]]) -> RunError:
     most, *others = sorted(groups, key=len, reverse=True)
     if not others:
-        return RunError(f"the script differs between the sites in {what}; {_HINT}")
+        return RunError(f"the script differs between the sites in {what}", hint=_HINT)
     problem = f"the script at {join_names(others[0], 3)} differs from that at {join_names(most, 3)} in {what}"
-    return RunError(f"{problem}; {_HINT}")
+    return RunError(problem, hint=_HINT)

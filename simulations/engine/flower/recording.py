@@ -60,7 +60,7 @@ def record(
         except RunError as err:
             if sum(map(len, grid.errors.values())) < grid.answered:
                 raise
-            journal.append(events.RunEnded(status="failed", reason=err.message, cause=err.cause))
+            journal.append(events.RunEnded(status="failed", reason=err.message_with_hint, cause=err.cause))
             return context
     except BaseException as err:
         with contextlib.suppress(StorageError):  # the first error explains more
@@ -76,5 +76,5 @@ def record(
 def _ended_by(err: BaseException) -> events.RunEnded:
     if isinstance(err, KeyboardInterrupt):
         return events.RunEnded(status="stopped", reason="interrupted")
-    reason = err.message if isinstance(err, FLError) else f"{type(err).__name__}: {err}"
+    reason = err.message_with_hint if isinstance(err, FLError) else f"{type(err).__name__}: {err}"
     return events.RunEnded(status="failed", reason=reason, cause=cause_of(err))
