@@ -139,7 +139,7 @@ class SimulatedRun(RunState):
             example: One input without the batch axis, if the task has no ``serving_module``. Only its shapes and types
                 are used.
             classes: The names of a classifier's classes.
-            **options: Further arguments of ``ServingModule.from_example``.
+            **options: Further arguments of ``ServingModule.from_example``. A script takes only ``data`` and ``read``.
 
         Raises:
             InputError: If the model cannot be exported; the file is then unchanged.

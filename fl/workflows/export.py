@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fl.tasks.export.saved_files import Saved
     from fl.tasks.script.export import Job
 
+Paths = Sequence[Path | str] | Path | str
 
 _WITH_MODEL = sorted(name for name, spec in ANALYSES.items() if spec.has_model)
 NO_MODEL_HINT = f"only {', '.join(_WITH_MODEL)} have one, and only without task.site_effects or task.trials"
@@ -54,12 +55,14 @@ class ExportOptions:
         base: For the task ``text``: the folder of the base model, if it is not where the run file says.
         task_file: For a Flower app's model: a TOML file whose ``[task]`` builds the same network.
         data: For a script: one or two directories with sample data, laid out like a site's.
+        read: For a script: other directories that it may read, such as that of a pretrained model.
     """
 
     code: Path | None = None
     base: Path | None = None
     task_file: Path | None = None
     data: tuple[Path, ...] = ()
+    read: tuple[Path, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,7 +132,7 @@ def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported
     table, search_path = _checked_table(trained, out, options)
     if trained.is_script:
         script = registry.create(table["name"], task_options(table), search_path=search_path)
-        return export_task(trained, script, out, data=options.data)
+        return export_task(trained, script, out, data=options.data, read=options.read)
     table = with_local_base(table, trained.path)
     if search_path and "code" in (trained.config or {}):
         trained = dataclasses.replace(trained, path=trained.path.absolute())
@@ -145,15 +148,16 @@ def save(trained: TrainedModel, out: Path, options: ExportOptions) -> Saved:
 
     table, search_path = _checked_table(trained, out, options)
     script = registry.create(table["name"], task_options(table), search_path=search_path)
-    with _script_job(trained, script, options.data) as job:
+    with _script_job(trained, script, options.data, options.read) as job:
         return save(job, out)
 
 
 def _checked_table(trained: TrainedModel, out: Path, options: ExportOptions) -> tuple[dict[str, Any], Path | None]:
     check_exists(options.code, options.base, options.task_file, *options.data, out.parent)
     table, search_path = _task_table(trained, options)
-    if options.data and not trained.is_script:
-        raise ConfigError("--data is for a script's model; a task is exported without data", hint="leave it out")
+    if (options.data or options.read) and not trained.is_script:
+        option = "--data" if options.data else "--read"
+        raise ConfigError(f"{option} is for a script's model; a task is exported without data", hint="leave it out")
     if options.base:
         if "base" not in table:
             raise ConfigError(f"--base is set, but the task {table['name']} has no base model", hint="leave it out")
@@ -162,9 +166,10 @@ def _checked_table(trained: TrainedModel, out: Path, options: ExportOptions) -> 
 
 
 @contextlib.contextmanager
-def _script_job(trained: TrainedModel, script: Any, data: Sequence[Path]) -> Iterator[Job]:
+def _script_job(trained: TrainedModel, script: Any, data: Sequence[Path], read: Sequence[Path]) -> Iterator[Job]:
     from fl.tasks.script.export import Job
 
+    check_exists(*read)
     config = RunConfig.from_dict({key: table for key, table in (trained.config or {}).items() if key != "simulation"})
     with ArrayFile(trained.path) as file:
         overrides = standardisation.of_model(file)
@@ -176,7 +181,14 @@ def _script_job(trained: TrainedModel, script: Any, data: Sequence[Path]) -> Ite
             arrays=file.arrays(),
             point=operating_point.of_header(file.metadata),
             data=data,
+            read=read,
+            has_network=bool(config.code and config.code.network),
         )
+
+
+def absolute_paths(paths: Paths) -> list[Path]:
+    """Return one or several paths in a form that does not depend on the working directory."""
+    return [Path(path).absolute() for path in ([paths] if isinstance(paths, str | Path) else paths)]
 
 
 def in_project(config: Mapping[str, Any], directory: Path | None) -> contextlib.AbstractContextManager[None]:
@@ -191,12 +203,13 @@ def export_task(
     *,
     name: str = "",
     example: Any = None,
-    data: Sequence[Path | str] | Path | str = (),
+    data: Paths = (),
+    read: Paths = (),
     **description: Any,
 ) -> Exported:
     """Export the model of a task object.
 
-    ``example`` and ``description`` are for ``ServingModule.from_example``, and ``data`` is a script's sample data.
+    ``example`` and ``description`` are for ``ServingModule.from_example``; ``data`` and ``read`` are for a script.
     """
     check_exists(out.parent)
     if trained.is_script:
@@ -206,8 +219,7 @@ def export_task(
             raise ConfigError("a script describes its own inputs and classes", hint="return them from its export")
         if out.suffix.lower() != ".onnx":
             raise ConfigError(f"{out} does not end in .onnx", hint="fl model export also writes a script's own format")
-        directories = [Path(data)] if isinstance(data, str | Path) else [Path(directory) for directory in data]
-        with _script_job(trained, task, directories) as job:
+        with _script_job(trained, task, absolute_paths(data), absolute_paths(read)) as job:
             return export_onnx(job, out, lineage=_lineage(trained))
     name = name or (trained.config or {})["task"]["name"]
 

@@ -1,5 +1,6 @@
 """Confines code that is not trusted, with Landlock, seccomp and limits on its resources.
 
 ``centre_confinement`` runs uploaded code at the centre, and ``task_confinement`` a site's custom code, with wider
-rights. The other modules are their parts.
+rights. ``local_confinement`` gives it the same on a researcher's computer. The other modules are their
+parts.
 """

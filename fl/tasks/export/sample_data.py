@@ -1,7 +1,8 @@
 """Makes a second sample from the data with which a script is exported, so that the two exports can be compared.
 
 Every other row is replaced by its neighbour, and every fraction shrinks a little. That changes means, quantiles,
-counts and single records, but keeps the files' lengths, their order, and their valid labels.
+counts and single records, but keeps the files' lengths, their order, and their valid labels. A file that cannot
+be altered is left out, because what an export takes from it would be the same in both.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _FRACTION = re.compile(rb"(?<![^,;\t \[\"-])\d+\.\d*[1-9]\d*(?=(?:[eE][-+]?\d+)?
 
 
 def write_altered(source: Path, target: Path) -> bool:
-    """Write the altered files of a directory, and link to the others. Return whether any was altered."""
+    """Write the altered files of a directory. Return whether there is any."""
     is_altered = False
     target.mkdir()
     for path in sorted(source.iterdir()):
@@ -32,7 +33,6 @@ def write_altered(source: Path, target: Path) -> bool:
             is_altered = True
         else:
             copy.unlink(missing_ok=True)
-            copy.symlink_to(path.resolve())
     return is_altered
 
 

@@ -63,11 +63,13 @@ class Launch:
     """The most processes that torchrun may start, or ``ALL_GPUS``; ``None`` without torchrun."""
     pooled: Pooled = dataclasses.field(default_factory=dict, compare=False, repr=False)
     """Not compared, because a process that waits for further values can continue with them."""
+    wrapper: tuple[str, ...] = ()
+    """A command that runs the interpreter."""
 
     def command_line(self) -> list[str]:
         """Return the command."""
         torchrun = [] if self.ranks is None else ["--torchrun", str(self.ranks), str(free_port())]
-        return [self.interpreter, str(LAUNCHER), *torchrun, *self.arguments]
+        return [*self.wrapper, self.interpreter, str(LAUNCHER), *torchrun, *self.arguments]
 
 
 def settings_of(training: TrainingConfig, site: Site, *, number: int = 0, seed: int = 0) -> dict[str, Any]:

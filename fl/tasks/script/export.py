@@ -3,6 +3,7 @@
 A script reads data before it reaches its loop, and its export could take anything from that data: a median in place of
 the pooled one, a vocabulary, a record. So it is exported with two different samples, and the results must be equal.
 With other weights they must differ, or the export would be that of a copy which the run has not trained.
+Data at a fixed path would be the same in both, so the script is confined as at a site.
 ``fedfleet_site.exporting`` carries out the orders.
 """
 
@@ -23,9 +24,11 @@ from fl.arrays import F64, Arrays
 from fl.errors import ConfigError, FLError, TaskError
 from fl.metrics.operating_point import OperatingPoint
 from fl.projects import plugins
+from fl.system.confinement import local_confinement, task_confinement
 from fl.system.files.file_errors import reading
 from fl.system.files.trees import remove_tree
 from fl.system.installation.extras import require
+from fl.system.standalone import fedfleet_refusals
 from fl.system.text import one_line
 from fl.tasks.export import sample_data, saved_files
 from fl.tasks.interface.site import Site
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SECOND_SAMPLE_HINT = "add a second --data DIR with other rows"
+_READ_HINT = "it can read only its project, --data, and what --read DIR names, such as a pretrained model"
 _T = TypeVar("_T")
 
 
@@ -57,6 +61,8 @@ class Job:
         arrays: The weights.
         point: The model's threshold.
         data: At most two directories that are laid out like a site's.
+        read: Other directories or files that the script may read; with the root, it is not confined.
+        has_network: The run's ``code.network``.
     """
 
     script: command.LocatedScript
@@ -66,6 +72,8 @@ class Job:
     arrays: Arrays
     point: OperatingPoint | None
     data: Sequence[Path]
+    read: Sequence[Path]
+    has_network: bool
 
 
 def export_onnx(job: Job, out: Path, *, lineage: Mapping[str, Any]) -> Exported:
@@ -260,10 +268,14 @@ def _started(job: Job, sample: _Sample, directory: Path, name: str) -> Iterator[
     launch = command.launch_of(job.script.command, job.script.file, project, site, job.script.pooled)
     variables = {**launch.variables, VARIABLE: "1", "CUDA_VISIBLE_DEVICES": ""}
     ranks = None if launch.ranks is None else 1
-    process = ScriptProcess(dataclasses.replace(launch, variables=variables, ranks=ranks), output)
+    launch = dataclasses.replace(launch, variables=variables, ranks=ranks)
     try:
-        process.start()
-        yield _Script(process, job.script.file, root / "out" / name)
+        with (
+            _confined(launch, job, sample, root) as confined,
+            contextlib.closing(ScriptProcess(confined, output)) as process,
+        ):
+            process.start()
+            yield _Script(process, job.script.file, root / "out" / name)
     except Exception as err:
         if output.is_file():
             log.debug("the output of %s:\n%s", job.script.file, output.read_text(errors="replace"))
@@ -271,9 +283,33 @@ def _started(job: Job, sample: _Sample, directory: Path, name: str) -> Iterator[
             raise
         raise _explained(err, job.script.file, project) from err
     finally:
-        process.close()
         data.unlink(missing_ok=True)
         remove_tree(root)
+
+
+@contextlib.contextmanager
+def _confined(launch: command.Launch, job: Job, sample: _Sample, root: Path) -> Iterator[command.Launch]:
+    """Yield a launch whose script can read no other data than this sample."""
+    readable = [path.resolve() for path in job.read]
+    if Path("/") in readable:
+        yield launch
+        return
+    if obstacle := task_confinement.obstacle():
+        raise ConfigError(
+            f"this computer cannot keep {job.script.file} from putting local data into the export: {obstacle}",
+            hint="export on another computer, or add --read / if the script reads records only from {data}",
+        )
+    if sample.data:
+        readable += [sample.data, *(path for path in sample.data.rglob("*") if path.is_symlink())]
+    with local_confinement.site_access(
+        job.script.project,
+        root,
+        readable,
+        interpreter=launch.interpreter if job.script.environment else None,
+        has_network=job.has_network,
+        has_ranks=launch.ranks is not None,
+    ) as access:
+        yield dataclasses.replace(launch, wrapper=local_confinement.wrapper(access, root.with_name("access")))
 
 
 def _explained(err: Exception, file: str, project: Path) -> TaskError:
@@ -283,7 +319,12 @@ def _explained(err: Exception, file: str, project: Path) -> TaskError:
         return TaskError(err.message, hint=hint)
     frames = [it for it in traceback.extract_tb(err.__traceback__) if Path(it.filename).is_relative_to(project)]
     place = f"{Path(frames[-1].filename).relative_to(project)}, line {frames[-1].lineno}," if frames else file
-    return TaskError(f"{place} failed during the export: {one_line(f'{type(err).__name__}: {err}', 300)}", hint=hint)
+    problem = f"{place} failed during the export: {one_line(f'{type(err).__name__}: {err}', 300)}"
+    if getattr(err, fedfleet_refusals.MARK, "") == "network":
+        hint = "it has no network, as at a site; run it by hand once, so that a pretrained model is in the cache"
+    elif isinstance(err, OSError) or "file" in str(err).lower():  # some libraries have error classes of their own
+        hint = f"{_READ_HINT}; {hint}"
+    return TaskError(problem, hint=hint)
 
 
 def _typical_values(pooled: Pooled) -> list[F64]:

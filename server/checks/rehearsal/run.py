@@ -24,8 +24,7 @@ from fl.errors import ConfigError, TaskError
 from fl.projects import plugins, script
 from fl.projects.script import is_script
 from fl.runfile import RunConfig
-from fl.system.confinement import task_confinement, task_paths
-from fl.system.confinement.referred_calls import SHARED_MEMORY
+from fl.system.confinement import local_confinement, task_confinement
 from fl.system.confinement.task_confinement import Access
 from fl.system.current_task import task_variables
 from fl.system.text import one_line
@@ -33,16 +32,6 @@ from server.checks.project.trial import library_path
 from server.checks.rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
 from server.checks.rehearsal.messages import HALFWAY, INITIAL, Order, OrderOutcome, Step
 
-_BOOTSTRAP = f"""
-import os, pathlib, pickle, runpy, sys
-path = pathlib.Path(sys.argv.pop(1))
-if access := pickle.loads(path.read_bytes()):
-    from fl.system.confinement import task_confinement
-    task_confinement.enter(access)
-    os.environ["TMPDIR"] = str(path.parent)
-runpy.run_module("{__package__}.site_process", run_name="__main__")
-"""
-"""Confines the process before any library has started a thread."""
 _WORDS = {True: "yes", False: "no", None: "unknown"}
 
 NOT_CONFINED = (
@@ -155,11 +144,14 @@ class _Rehearsal:
             plugins.write_files(self.files, order.path(".bundle"))
         first = orders[0]
         first.path(".orders").write_bytes(pickle.dumps(orders))
-        first.path(".access").write_bytes(pickle.dumps(self.access))
-        variables = task_variables.select(os.environ) if self.access else dict(os.environ)
+        command = [sys.executable, "-P", "-m", f"{__package__}.site_process", str(first.path(".orders"))]
+        variables = dict(os.environ)
+        if self.access:
+            command = [*local_confinement.wrapper(self.access, first.path(".access")), *command]
+            variables = task_variables.select(os.environ) | {"TMPDIR": str(self.scratch)}
         with first.path(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
             status = subprocess.run(
-                [sys.executable, "-P", "-c", _BOOTSTRAP, first.path(".access"), first.path(".orders")],
+                command,
                 cwd=first.path(".bundle") if self.files else None,
                 env=variables | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
                 stdin=subprocess.DEVNULL,
@@ -197,30 +189,20 @@ def _confined_access(config: RunConfig, directory: Path, data: Path, scratch: Pa
 
     They are those of custom code at a site, so that a researcher meets each refusal before submitting.
     """
-    if ":" not in config.task["name"] or sys.platform != "linux" or task_confinement.obstacle():
+    if ":" not in config.task["name"] or task_confinement.obstacle():
         yield None
         return
-    home = scratch / "home"
-    home.mkdir()
-    has_ranks = bool(config.task.get("torchrun"))
-    has_namespaces = task_confinement.has_namespaces()
-    software = list(task_paths.installed())
     name = config.task.get("environment") if script.is_script(config.task["name"]) else None
-    if interpreter := name and os.environ.get(script.environment_variable(name)):
-        software += task_paths.environment_of(interpreter)
     # A site's owner supplies a base model, or the run sends it.
     bases = [
-        str(directory / value)
-        for key in ("base", "weights")
-        if isinstance(value := config.task.get(key), str) and value
+        directory / value for key in ("base", "weights") if isinstance(value := config.task.get(key), str) and value
     ]
-    with tempfile.TemporaryDirectory(prefix="fl-rehearsal-", dir=SHARED_MEMORY) as shared_memory:
-        yield Access(
-            readable=(*software, *bases, str(data), *task_paths.lend_weights(home)),
-            writable=(str(scratch),),
-            home=str(home),
-            shared_memory=shared_memory,
-            has_network=bool(config.code and config.code.network) or (has_ranks and not has_namespaces),
-            has_ranks=has_ranks,
-            has_namespaces=has_namespaces,
-        )
+    with local_confinement.site_access(
+        directory,
+        scratch,
+        [*bases, data],
+        interpreter=name and os.environ.get(script.environment_variable(name)),
+        has_network=bool(config.code and config.code.network),
+        has_ranks=bool(config.task.get("torchrun")),
+    ) as access:
+        yield access

@@ -37,6 +37,10 @@ Data = Annotated[
     list[Path] | None,
     typer.Option("--data", metavar="DIR", help="For a script: sample or generated data, laid out like a site's."),
 ]
+Read = Annotated[
+    list[Path] | None,
+    typer.Option("--read", metavar="DIR", help="For a script: a directory without records that it may also read."),
+]
 TaskFile = Annotated[
     Path | None,
     typer.Option(
@@ -64,6 +68,7 @@ def export(
     as_json: AsJson = False,
     project: Annotated[str | None, typer.Option("--project", help="The project of the alias.")] = None,
     data: Data = None,
+    read: Read = None,
 ) -> None:
     """Export a model with its preprocessing as one ONNX file.
 
@@ -79,7 +84,9 @@ def export(
         raise ConfigError(f"{out} is a directory", hint=f"name a file, such as {out / 'model.onnx'}")
     if out.exists() and not force:
         raise ConfigError(f"{out} already exists", hint="choose another name, or add --overwrite")
-    options = workflow.ExportOptions(code=code, base=base, task_file=task_file, data=tuple(data or ()))
+    options = workflow.ExportOptions(
+        code=code, base=base, task_file=task_file, data=tuple(data or ()), read=tuple(read or ())
+    )
     connection = contextlib.nullcontext() if _is_journal(source) else centre.client()
     with connection as client, _trained(client, source, project) as trained:
         if trained.is_script and out.suffix.lower() != ".onnx":

@@ -14,7 +14,7 @@ from fl.config import names
 from fl.errors import ConfigError
 from fl.system.files import read_secret, write_atomic
 from server.commands import completion
-from server.commands.model.model_export import Base, Code, Data, TaskFile
+from server.commands.model.model_export import Base, Code, Data, Read, TaskFile
 from server.commands.options import Centre, connected
 
 DEFAULT_SOAK = "1h"
@@ -105,6 +105,7 @@ def release(
     base: Base = None,
     task_file: TaskFile = None,
     data: Data = None,
+    read: Read = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
@@ -134,8 +135,10 @@ def release(
         raise ConfigError("--soak applies to the canary sites", hint="add --canary LABEL=VALUE")
     if sites is not None and not parse_sites(sites):
         raise ConfigError("--sites names no site", hint="omit it to release to all sites")
-    if file and (code or base or task_file or data):
-        raise ConfigError("--code, --base, --task and --data apply to an export, but --file is already exported")
+    if file and (code or base or task_file or data or read):
+        raise ConfigError(
+            "--code, --base, --task, --data and --read apply to an export, but --file is already exported"
+        )
     plan = release_client.Plan(
         shadow_s=parse_duration("--shadow", shadow or "0"),
         limits=Limits(**{name: value for name, value in limits.items() if value is not None}),  # type: ignore[arg-type]
@@ -149,7 +152,9 @@ def release(
     if key_file is None:
         raise ConfigError("a release needs --key FILE", hint=f"create a key with fl model key release.key {alias}")
     signer = read_identity(key_file, "release", read_password(password_file)).key
-    source = release_client.Source(file=file, code=code, base=base, task_file=task_file, data=tuple(data or ()))
+    source = release_client.Source(
+        file=file, code=code, base=base, task_file=task_file, data=tuple(data or ()), read=tuple(read or ())
+    )
     with centre.client() as client:
         row = release_client.release(client, alias, signer, plan, source, project=project, retry=retry)
         if not detach:

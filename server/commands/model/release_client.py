@@ -59,6 +59,7 @@ class Source:
     base: Path | None = None
     task_file: Path | None = None
     data: tuple[Path, ...] = ()
+    read: tuple[Path, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -297,7 +298,9 @@ def _artifact(client: Client, model: ModelRow, source: Source) -> Iterator[Path]
     from fl.workflows.export import ExportOptions
     from server.commands.model.model_export import export_model
 
-    options = ExportOptions(code=source.code, base=source.base, task_file=source.task_file, data=source.data)
+    options = ExportOptions(
+        code=source.code, base=source.base, task_file=source.task_file, data=source.data, read=source.read
+    )
     with tempfile.TemporaryDirectory(prefix="fl-release-") as directory:
         with console.busy(f"exporting model {model.number}"):
             exported = export_model(client, str(model.number), Path(directory, "model.onnx"), options=options)

@@ -297,11 +297,11 @@ class DeployedRun:
         """Write the final model as a verified ONNX file; errors as for ``model``.
 
         ``example`` is one input without the batch axis, for a task that does not describe its export. It and the other
-        arguments are those of ``ServingModule.from_example``. A script takes only ``data``, as in ``fl model export``.
+        arguments are those of ``ServingModule.from_example``. A script takes only ``data`` and ``read``, as in
+        ``fl model export``.
         """
         directory = Path.cwd()
-        if data := description.get("data"):
-            description["data"] = [directory / it for it in ([data] if isinstance(data, str | Path) else data)]
+        description |= {key: workflow.absolute_paths(description[key]) for key in description.keys() & {"data", "read"}}
         with self._trained() as (trained, task):
             out = Path(path) if Path.cwd() == directory else directory / path
             return workflow.export_task(trained, task, out, example=example, classes=classes, **description)

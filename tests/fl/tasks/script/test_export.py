@@ -1,5 +1,6 @@
 """``fl model export`` of a script's model, against NumPy with the run's weights and pooled values."""
 
+import dataclasses
 import json
 import subprocess
 from pathlib import Path
@@ -14,6 +15,7 @@ from fl import predict
 from fl.arrays import ArrayFile
 from fl.errors import InputError
 from fl.metrics.operating_point import OperatingPoint, of_header
+from fl.system.confinement import centre_confinement
 from fl.workflows import export, standardisation
 from tests.server.commands.test_model_export import fl as command  # noqa: F401  # a fixture
 from tests.support import peers
@@ -244,6 +246,46 @@ def test_a_faulty_export_is_refused_and_leaves_the_earlier_file(linear, tmp_path
             export.ExportOptions(code=tmp_path / "code", data=(directory / "sample",)),
         )
     assert [path.read_text() for path in (tmp_path / "out").iterdir()] == ["earlier"]
+
+
+@pytest.mark.parametrize("place", ["elsewhere", "project", "sample"])
+def test_data_at_a_fixed_path_cannot_reach_the_export(linear, tmp_path, monkeypatch, place):
+    trained, directory = linear
+    data = directory / "sample" if place == "sample" else write_data(tmp_path / place / "records", 5)
+    change = f"slopes = written = slopes / np.load('{data}/windows.npy').max()"
+    code = write(tmp_path / "project", {"train.py": LINEAR.replace("# CHANGE", change)})
+    monkeypatch.syspath_prepend(code)
+    given = export.ExportOptions(code=code, data=(directory / "sample",))
+    with pytest.raises(InputError, match=r"line 13, failed during the export: (Permission|FileNotF).*windows\.npy"):
+        export.export(trained, tmp_path / "model.onnx", given)
+    assert not (tmp_path / "model.onnx").exists()
+
+
+def test_a_directory_that_the_user_names_can_be_read(linear, command, tmp_path):
+    directory = linear[1]
+    change = f"slopes = written = slopes * float(open('{tmp_path}/pretrained/factor').read())"
+    write(tmp_path, {"code/train.py": LINEAR.replace("# CHANGE", change), "pretrained/factor": "2"})
+    words = ["model", "export", str(directory / "journal"), "m.onnx", "--code=code", f"--data={directory}/sample"]
+    assert "--read DIR" in command(*words)[2]
+    assert command(*words, "--read", "pretrained")[0] == 0
+    assert predict.load("m.onnx").predict({"sodium": [100], "crp": [10], "age": [1]})["value"] == [864]
+
+
+def test_a_file_of_the_sample_that_cannot_be_altered_cannot_reach_the_export(linear, tmp_path):
+    change = "entries['target'] = open(f'{sys.argv[1]}/name.txt').read()"
+    write_data(tmp_path / "sample", 5)
+    write(tmp_path, {"train.py": LINEAR.replace("# CHANGE", change), "sample/name.txt": "Ada"})
+    with pytest.raises(InputError, match=r"with an altered copy of --data.*name\.txt"):
+        export.export(linear[0], tmp_path / "model.onnx", options(tmp_path))
+
+
+def test_without_confinement_the_user_must_allow_all_files(linear, tmp_path, monkeypatch):
+    monkeypatch.setattr(centre_confinement, "landlock_abi", lambda: 0)
+    trained, directory = linear
+    with pytest.raises(InputError, match=r"cannot keep train\.py from .* the kernel does not provide it"):
+        export.export(trained, tmp_path / "model.onnx", options(directory))
+    everything = dataclasses.replace(options(directory), read=(Path("/"),))
+    assert export.export(trained, tmp_path / "model.onnx", everything).path.exists()
 
 
 def test_a_threshold_for_scores_is_not_applied_to_another_quantity(linear, tmp_path):
