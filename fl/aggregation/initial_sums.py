@@ -7,13 +7,15 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT, Aggregator, digest_of
+from fl.aggregation.transport import list_reasons
 from fl.arrays import F32, Layout, write_arrays
+from fl.causes import Cause
 from fl.errors import TooFewSitesError
 from fl.protocol.operations import AverageModels, CompareModels, InitialStep, Preparation
 from fl.runfile import RunConfig
@@ -22,6 +24,7 @@ from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.profiles import WIDE_CLIP
 from fl.secagg.sidevector import SUM
+from fl.system.text import counted
 from fl.tasks.weights.frozen import base_of
 from fl.tasks.weights.outline import Outline
 
@@ -52,6 +55,33 @@ class InitialSums:
         self._aggregator = aggregator
         self._config = config
         self._numbers = itertools.count(1)
+
+    def repeat(
+        self,
+        compare: Callable[[Sequence[str]], Comparison],
+        cohort: Callable[[], Sequence[str]],
+        excluded: dict[str, str],
+    ) -> tuple[str, Comparison]:
+        """Return the site that can verify a comparison, which is the first of its cohort, and the result.
+
+        A comparison allows no dropouts, so it is repeated for as long as each attempt excludes a site.
+
+        Raises:
+            TooFewSitesError: If too few sites are left.
+        """
+        while len(sites := cohort()) >= MIN_SITES:
+            num_excluded = len(excluded)
+            try:
+                compared = compare(sites)
+            except TooFewSitesError:
+                if len(excluded) == num_excluded:
+                    raise
+                continue
+            if sites[0] in compared.sites:
+                return sites[0], compared
+            excluded.setdefault(sites[0], "did not take part in the comparison")
+        problem = f"{counted(len(sites), 'site')} can take part, but secure aggregation needs {MIN_SITES}"
+        raise TooFewSitesError(problem + list_reasons(excluded), cause=Cause.UNAVAILABLE)
 
     def compare(
         self, build: InitialStep, outline: Outline | None, sites: Sequence[str], excluded: dict[str, str]

@@ -129,18 +129,21 @@ def _is_proved(job: WorkerJob, proof: str, outline: Outline) -> bool:
 
 
 def _compare(job: WorkerJob, step: operations.CompareModels, arrays: Arrays) -> Result:
+    outline = Outline.of(Layout.of(arrays)).digest
+    if not step.outline:
+        return _comparison(job, step, [outline.encode()], searched=outline.encode())
+    if step.outline != outline:
+        raise TaskError("the site's model has other tensors or shapes than the run's", hint=SHAPES_HINT, public=True)
+    digests = _digests(arrays)
+    base = base_of(arrays)
+    return _comparison(job, step, list(digests.values()), searched=digests[base.entry] if base else b"")
+
+
+def _comparison(job: WorkerJob, step: operations.CompareModels, digests: list[bytes], *, searched: bytes) -> Result:
+    """Return the terms of some digests. ``searched`` is also compared without each other site, to find an odd one."""
     from fl.secagg import comparison
     from fl.worker import comparisons
 
-    outline = Outline.of(Layout.of(arrays)).digest
-    if not step.outline:
-        digests = [searched := outline.encode()]
-    elif step.outline == outline:
-        by_name = _digests(arrays)
-        digests = list(by_name.values())
-        searched = by_name[base.entry] if (base := base_of(arrays)) else b""
-    else:
-        raise TaskError("the site's model has other tensors or shapes than the run's", hint=SHAPES_HINT, public=True)
     metrics = comparisons.terms(job, step.sender, digests)
     if searched and len(job.pair_keys) >= MIN_SITES:
         for left_out in set(step.sites) - {job.site.id}:

@@ -34,7 +34,6 @@ from fl.aggregation.transport import list_reasons
 from fl.aggregation.waiting import time_limits
 from fl.aggregation.waiting.reply_window import ReplyWindow
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
-from fl.causes import Cause
 from fl.config import share_or_count
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import spool
@@ -234,8 +233,8 @@ class InitialModel:
 
     def _masked(self, build: DescribeModel, stack: contextlib.ExitStack, trained: Collection[str] = ()) -> _Pooled:
         """Return the sites' model. For a base, the tensors in ``trained`` that differ are zeros instead of a mean."""
-        _, described = next(self._in_turn(build, _outline_in))  # which also waits until a site can build the model
-        if build.base and described[0] and not described[0].names:  # the task assigns the roles itself
+        _, (unproved, _) = next(self._in_turn(build, _outline_in))  # which also waits until a site can build the model
+        if build.base and unproved and not unproved.names:  # the task assigns the roles itself
             return _Pooled(arrays={}, integers=None, sites=(), averaged=())
 
         def attempt(online: Sequence[str]) -> _Pooled:
@@ -301,29 +300,14 @@ class InitialModel:
     def _compare(
         self, build: DescribeModel, outline: Outline | None, online: Sequence[str], excluded: dict[str, str]
     ) -> tuple[str, Comparison]:
-        """Return the site that can verify a comparison, and its result. Without ``outline``, outlines are compared.
-
-        A comparison allows no dropouts, so it is repeated for as long as each attempt excludes a site.
-        """
+        """Compare the models, or without ``outline`` their outlines, and leave out a site that alone differs."""
+        compare = functools.partial(self._sums.compare, build, outline, excluded=excluded)
         while True:
-            sites = self._cohort(online, excluded)
-            if len(sites) < MIN_SITES:
-                problem = f"{counted(len(sites), 'site')} can take part, but secure aggregation needs {MIN_SITES}"
-                raise TooFewSitesError(problem + list_reasons(excluded), cause=Cause.UNAVAILABLE)
-            num_excluded = len(excluded)
-            try:
-                compared = self._sums.compare(build, outline, sites, excluded)
-            except TooFewSitesError:
-                if len(excluded) == num_excluded:
-                    raise
-                continue
-            if compared.odd_site:
-                reason = "has another frozen base" if outline else "has a model with other tensors or shapes"
-                self._odd_sites[compared.odd_site] = excluded[compared.odd_site] = reason
-            elif sites[0] in compared.sites:
-                return sites[0], compared
-            else:
-                excluded.setdefault(sites[0], "did not compare its model")
+            sender, compared = self._sums.repeat(compare, lambda: self._cohort(online, excluded), excluded)
+            if not compared.odd_site:
+                return sender, compared
+            reason = "has another frozen base" if outline else "has a model with other tensors or shapes"
+            self._odd_sites[compared.odd_site] = excluded[compared.odd_site] = reason
 
     def _identical_in(self, reply: Reply, outline: Outline, stack: contextlib.ExitStack) -> dict[str, F32]:
         arrays: dict[str, F32] = {}

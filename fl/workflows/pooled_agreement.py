@@ -18,14 +18,13 @@ from fl.causes import Cause
 from fl.errors import RunError, TooFewSitesError
 from fl.protocol.operations import CompareCalls, SendCall
 from fl.queries.pooled_estimates import are_labels
-from fl.secagg.parameters import MIN_SITES
-from fl.system.text import counted, join_names
+from fl.system.text import join_names
 from fl.tasks.script.pooled_calls import ASPECTS, REPORT_KEY, Call, call_of
 from fl.tasks.script.supplied.fedfleet_script import POOLED_NAME
 from fl.workflows.analytics import Participation
 
 if TYPE_CHECKING:
-    from fl.aggregation.initial_sums import InitialSums
+    from fl.aggregation.initial_sums import Comparison, InitialSums
 
 _ORDER = "the names or the order of its calls of pooled"
 _HINT = "list the columns and classes in the script, and make the same calls at all sites"
@@ -79,13 +78,12 @@ class Agreement:
 
         assert self._aggregator.masking
         excluded |= dict.fromkeys(sorted(set(sites) - self._aggregator.masking.roster()), NOT_IN_ROSTER)
-        while len(sites := [site for site in sites if site not in excluded]) >= MIN_SITES:
-            compared = self._sums.compare_digests(CompareCalls(sender=sites[0]), len(ASPECTS), sites, excluded)
-            if sites[0] in compared.sites:
-                return [sorted(compared.sites)], compared.sums
-            excluded.setdefault(sites[0], "did not compare its call of pooled")
-        problem = f"{counted(len(sites), 'site')} can take part, but secure aggregation needs {MIN_SITES}"
-        raise TooFewSitesError(problem + list_reasons(excluded), cause=Cause.UNAVAILABLE)
+
+        def compare(cohort: Sequence[str]) -> Comparison:
+            return self._sums.compare_digests(CompareCalls(sender=cohort[0]), len(ASPECTS), cohort, excluded)
+
+        sender, compared = self._sums.repeat(compare, lambda: [it for it in sites if it not in excluded], excluded)
+        return [[sender, *sorted(set(compared.sites) - {sender})]], compared.sums
 
     def _unmasked(self, sites: Sequence[str], excluded: dict[str, str]) -> tuple[list[list[str]], tuple[str, ...]]:
         """Return the sites grouped by their calls, the largest group first, and the digests that all of them have."""
