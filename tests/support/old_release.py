@@ -15,8 +15,8 @@ from tests.support import pages
 
 ROOT = Path(__file__).parents[2]
 COMMIT = "f28274a1"
-STORE_PAGE = "docs/reference/server-file.md#store-migrations"
-PAGES = ("docs/how-to/upgrade.md", STORE_PAGE)
+PAGE = "docs/how-to/upgrade.md"
+STORE_PAGE = f"{PAGE}#go-back-without-a-backup"
 FOR_CONDA = """\
 import ctypes, os; vars(os).setdefault("pidfd_open", lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0))
 import os; vars(os).setdefault("RWF_NOWAIT", 0)
@@ -59,6 +59,6 @@ def install(folder, commit=COMMIT):
 
 
 def documented_step(name):
-    """Return the shell commands that the pages on upgrades give under this name."""
-    (commands,) = re.findall(rf"```sh {name}\n(.*?)```", "".join(map(pages.read, PAGES)), re.DOTALL)
+    """Return the shell commands that the upgrade guide gives under this name."""
+    (commands,) = re.findall(rf"```sh {name}\n(.*?)```", pages.read(PAGE), re.DOTALL)
     return commands
