@@ -225,7 +225,7 @@ class SiteFile:
     """Number of apps that stay imported between messages; 0 imports the app for each message, as Flower does."""
 
     idle_s: NonNegative = 0.0
-    """How long a run's [loaded process](../how-to/run-a-site.md#loaded-processes) may hold a GPU without a request; 0
+    """How long a run's [loaded process](loaded-processes.md) may hold a GPU without a request; 0
     releases the GPU after each training or evaluation. Task pods use `idle_s` in `pods.toml` instead."""
 
     wheelhouse: Path | None = None
