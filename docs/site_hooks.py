@@ -51,6 +51,7 @@ MOVED = {
     "how-to/simulate-a-flower-app": "how-to/use-a-flower-app#simulate-a-flower-app",
     "how-to/supply-an-environment": "how-to/host-a-project#supply-an-environment-for-scripts",
     "how-to/supply-app-dependencies": "how-to/host-a-project#supply-what-is-lacking",
+    "how-to/test-a-host": "how-to/test-a-site#test-a-host-with-real-k3s-or-microk8s",
     "how-to/use-kubeflow-pipelines": "how-to/automate-retraining#use-kubeflow-pipelines",
     "how-to/use-postgresql": "how-to/run-a-centre#use-postgresql",
     "how-to/use-the-flwr-cli": "how-to/use-a-flower-app#use-flowers-cli",

@@ -1,4 +1,4 @@
-"""The command line of ``make test-host``; see docs/how-to/test-a-host.md."""
+"""The command line of ``make test-host``; see docs/how-to/test-a-site.md."""
 
 import argparse
 import shutil
