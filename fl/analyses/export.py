@@ -65,7 +65,6 @@ def export_analysis(
         forest = Forest.from_arrays(arrays)
         scores, drawn = export_graphs.tree_ensemble(graph, forest), _at_thresholds(forest, manifest.inputs, generator)
     else:
-        analysis.warn_of_logarithms()
         linear, values = analysis.linear_model(arrays)
         constants = dict(zip(analysis.expansion.constants, values, strict=True))
         scores = _linear_scores(graph, analysis, linear, manifest.inputs, constants)

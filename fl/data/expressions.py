@@ -29,7 +29,10 @@ from fl.errors import ConfigError
 
 NUMBER, CONDITION, CATEGORY, DATE, TEXT = "number", "condition", "category", "date", "text"
 TESTS: Mapping[str, Callable[..., Any]] = {"Equal": np.equal, "Less": np.less, "LessOrEqual": np.less_equal}
+WHOLE_WITHIN = 2e-15
+"""The relative distance within which ``whole`` rounds: a few times the error of a quotient of two logarithms."""
 _OPERATIONS: dict[str, Callable[..., Any]] = {
+    "whole": lambda x: np.where(np.abs(x - np.rint(x)) <= WHOLE_WITHIN * np.abs(x), np.rint(x), x),
     "is.na": np.isnan,
     "&": lambda a, b: np.where((a == 0) | (b == 0), 0, a * b),
     "ifelse": lambda test, yes, no: np.where(test == 1, yes, np.where(test == 0, no, np.nan)),
@@ -239,7 +242,8 @@ class Compiler:
             return apply("Add", self.typed(args["x"], *kinds), 0)
         operand = self.typed(args["x"], NUMBER)
         if base := self.typed(args["base"], NUMBER) if "base" in args else {"log2": 2, "log10": 10}.get(name):
-            return apply("Div", apply("Log", operand), apply("Log", base))  # see ``fl.data.logarithms``
+            # ONNX has only the natural logarithm, whose quotient for 1000 and 10 is just below 3.
+            return apply("whole", apply("Div", apply("Log", operand), apply("Log", base)))
         return apply("Log", apply("Add", operand, 1)) if name == "log1p" else apply(name.title(), operand)
 
     def _as_factor(self, node: Node) -> Expression:

@@ -32,7 +32,7 @@ from fl.analyses.query import AnalysisQuery, fields_of_step
 from fl.analyses.study import Study
 from fl.arrays import Arrays
 from fl.config import load, to_dict
-from fl.data import logarithms, row_rule
+from fl.data import row_rule
 from fl.errors import FLError, RunError
 from fl.journal import checkpoint, events, spool, upgrade
 from fl.protocol.contributors import FEW_SITES
@@ -321,8 +321,6 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     workflow = FitAnalysis(task, fit_options, fit)
     workflow._warn = exchange.warn
     if config.privacy:
-        for warning in logarithms.warnings(task._criteria()):  # the warnings of a private run stay at its sites
-            exchange.warn(warning)
         total = runner.fit(SingleQuery(Step(task.private_query()))).basis
         found = task.private_estimates(total.vector_P, total.noise, fit_options).to_dict()
         found |= {"rows": int(total.vector_P[0]), "rows_dropped": None, "sums": 1}

@@ -13,7 +13,7 @@ import numpy as np
 
 from fl.analyses.export_graphs import INPUT, Graph
 from fl.arrays import F64
-from fl.data.expressions import TESTS, Expression
+from fl.data.expressions import TESTS, WHOLE_WITHIN, Expression
 from fl.predict.manifest import Input
 
 
@@ -38,6 +38,10 @@ def derive(
             return result
         if it.op == "is.na":
             return add("Where", add("IsNaN", *args), 1.0, 0.0)
+        if it.op == "whole":
+            nearest = add("Floor", add("Add", *args, 0.5))
+            distance, limit = add("Abs", add("Sub", *args, nearest)), add("Mul", add("Abs", *args), WHOLE_WITHIN)
+            return add("Where", add("LessOrEqual", distance, limit), nearest, *args)
         if it.op == "&":
             return add("Where", add("Or", *(add("Equal", arg, 0.0) for arg in args)), 0.0, add("Mul", *args))
         if it.op == "ifelse":

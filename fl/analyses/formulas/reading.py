@@ -18,10 +18,9 @@ from fl.analyses.incomplete import Gap
 from fl.analyses.regression.design import Design
 from fl.analyses.rows import Nullable, OnlyTarget, Rows, TableSource, WithoutTarget
 from fl.arrays import F64
-from fl.data import logarithms, row_rule
+from fl.data import row_rule
 from fl.data.expressions import CONDITION, Compiler, Expression, located
 from fl.data.formula import KEY, Formula
-from fl.data.grammar import parse
 from fl.data.tables import yes_no
 from fl.errors import ConfigError, TaskError
 from fl.tasks.builtin.row_filter import built_in_option
@@ -128,12 +127,7 @@ class WithFormula(Analysis):
     def _gaps(self) -> Sequence[Gap]:
         return [gap for column in self._nullable() if (gap := self.expansion.gap(column))]
 
-    def warn_of_logarithms(self) -> None:
-        if text := built_in_option(self, "formula"):
-            logarithms.warn([parse(text, KEY)])
-
     def _derive(self, rows: Rows) -> Rows:
-        self.warn_of_logarithms()
         roles = self.expansion.roles
         if twice := rows.values.keys() & {*roles, *self.expansion.columns}:
             raise TaskError(f"{min(twice)} is both a column and a term of {KEY}; rename the column", public=True)

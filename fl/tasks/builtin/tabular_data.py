@@ -17,7 +17,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.config import check_range, to_dict, unknown
 from fl.config.bounds import Finite, Positive, check_bounds
-from fl.data import logarithms, tables
+from fl.data import tables
 from fl.data.expressions import Expression, condition
 from fl.data.grammar import Node
 from fl.data.holdout import holdout_of
@@ -275,7 +275,6 @@ class TabularData(TableOptions):
 
     def _evaluate_criteria(self, table: tables.Table) -> list[F64]:
         """Return each criterion's value in each row: 1, 0, or NaN if a missing value leaves it undecided."""
-        logarithms.warn(self._criteria())
         values = {name: self._read_operand(table, name) for name in self._filter_columns()}
         return [test.evaluate(values) for test in self._conditions()]
 

@@ -6,7 +6,6 @@
 import collections
 import dataclasses
 import os
-import re
 import shutil
 import subprocess
 import types
@@ -19,7 +18,7 @@ import pytest
 from edge.owner.approvals import selected_rows
 from fl import predict
 from fl.analyses.export import export_analysis
-from fl.data import data_warnings, logarithms, row_rule
+from fl.data import data_warnings, row_rule
 from fl.data.expressions import Compiler
 from fl.data.grammar import parse
 from fl.data.holdout import Holdout
@@ -35,20 +34,13 @@ pytestmark = [pytest.mark.extended, pytest.mark.skipif(not shutil.which("Rscript
 SEEDS = range(*map(int, os.environ.get("FEDFLEET_R_SEEDS", "0:300").split(":")))
 
 
-def for_r(text):
-    """Where a site warns that a logarithm is not exact, let R compute the same quotient."""
-    if any(logarithms.warnings([parse(text, "")])):
-        return re.sub(r"log10\(dose\)|log\(dose, 10\)", "(log(dose)/log(10))", text)
-    return text
-
-
 def run_r(folder):
     lines = ["seed\tfamily\tformula\tfilter"]
     for seed in SEEDS:
         task = draw_task(seed)
         draw_table(seed).to_csv(folder / f"{seed}.csv", index=False)
-        formula = for_r(task["formula"]) + (" + strata(site)" if task["name"] == "cox" else "")
-        criteria = " & ".join(f"({for_r(text)})" for text in ["site >= 0", *task["filter"]])
+        formula = task["formula"] + (" + strata(site)" if task["name"] == "cox" else "")
+        criteria = " & ".join(f"({text})" for text in ["site >= 0", *task["filter"]])
         lines.append(f"{seed}\t{task.get('family', 'cox')}\t{formula}\t{criteria}")
     (folder / "cases.tsv").write_text("\n".join(lines) + "\n")
     subprocess.run(["Rscript", "--vanilla", Path(__file__).with_name("differential.R")], cwd=folder, check=True)
@@ -98,8 +90,6 @@ def compare(folder, seed):
     pairs = zip(expected["coefficients"][is_estimated], expected["errors"][is_estimated], strict=True)
     for row, (coefficient, error) in zip(estimates, pairs, strict=True):
         assert (row["coefficient"], row["std_error"]) == pytest.approx((coefficient, error), abs=1e-4 * error)
-    if for_r(settings["formula"]) != settings["formula"]:  # an export may round differently, as the warning says
-        return "equal with a warning"
     if seed % 3 == 0:
         compare_export(task, result.model, used, expected["fitted"], folder / f"{seed}.onnx")
     return "equal"
@@ -196,4 +186,4 @@ def test_generated_studies_agree_with_r(tmp_path):
             failures.append(f"seed {seed}: {task['formula']} if {task['filter']}: {err!r:.200}")
     print(outcomes, *failures, sep="\n")
     assert not failures
-    assert outcomes["equal"] + outcomes["equal with a warning"] > 0.7 * len(SEEDS)
+    assert outcomes["equal"] > 0.7 * len(SEEDS)

@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 
 from fl.analyses import Total, exclusions
-from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, FLError, TaskError
 from fl.queries.statistics import Statistics
@@ -126,19 +125,19 @@ def test_a_filter_does_not_move_the_test_set(site):
 
 
 @pytest.mark.parametrize(
-    ("criterion", "first", "warns"),
+    ("criterion", "first"),
     [
-        ("log10(bed * 20) >= 3", 51, True),
-        ("floor(log(bed * 20, 10)) == 3", 51, True),
-        ("log10(bed) > 0", 2, False),
-        ("log10(bed) > 1.5", 32, False),
-        ("log2(bed) >= 3", 8, True),
+        ("log10(bed * 20) >= 3", 50),
+        ("floor(log(bed * 20, 10)) == 3", 50),
+        ("log10(bed * 20 - 1e-9) >= 3", 51),
+        ("log10(bed / 50000) >= -3", 50),
+        ("log10(bed) > 0", 2),
+        ("log10(bed) > 1.5", 32),
+        ("log2(bed) >= 3", 8),
     ],
 )
-def test_a_logarithm_selects_the_rows_of_0_3_0_and_warns_if_r_can_differ(site, criterion, first, warns):
-    with data_warnings.collect() as warnings:
-        assert create(GLM | {"filter": criterion}).survey(site).rows == len(range(first, 80))
-    assert ("just below 3" in str(warnings)) == warns
+def test_a_logarithm_selects_the_rows_that_r_selects(site, criterion, first):
+    assert create(GLM | {"filter": criterion}).survey(site).rows == len(range(first, 80))
 
 
 def test_statistics_warn_of_another_coding(tmp_path):

@@ -10,7 +10,7 @@ from fl import predict
 from fl.analyses import Estimates, Reals, Step
 from fl.analyses.query import AnalysisQuery
 from fl.analyses.regression.glm_options import GLMOptions
-from fl.data import data_warnings, row_rule
+from fl.data import row_rule
 from fl.data.access import DataAccess
 from fl.errors import FLError, RunError
 from fl.workflows import export
@@ -167,14 +167,13 @@ def test_incomplete_rows_with_enough_look_alikes_are_used(tmp_path, terms, missi
     assert study.result()["rows"] == 270
 
 
-def test_fits_and_exports_compute_the_same_logarithms(tmp_path):
+def test_fits_and_exports_put_a_power_of_ten_on_the_side_that_r_does(tmp_path):
     table = pd.DataFrame({"x": [10, 1000, 2000, 3000] * 10, "y": [1, 3, 6, 8] * 10})
     study = prepare(tmp_path, {"name": "glm", "family": "gaussian", "formula": "y ~ I(log10(x) >= 3)"}, table)
-    assert "log10(x) is compared or rounded" in str(study.serve().data_warnings)
-    with data_warnings.collect() as warnings:
-        export.export(export.from_journal(study.directory), tmp_path / "model.onnx", export.ExportOptions())
-    assert "an export may differ" in str(warnings)
-    assert predict.load(tmp_path / "model.onnx").predict({"x": [1000, 1001]})["value"] == pytest.approx([2, 7])
+    study.serve()
+    export.export(export.from_journal(study.directory), tmp_path / "model.onnx", export.ExportOptions())
+    predicted = predict.load(tmp_path / "model.onnx").predict({"x": [999.999, 1000, 1001]})["value"]
+    assert predicted == pytest.approx([1, 17 / 3, 17 / 3])
 
 
 def test_a_subclass_of_the_options_needs_only_fields_answer_and_workflow():
