@@ -61,8 +61,8 @@ class Api:
         problems: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self._repository, self._engine, self._max_body_bytes = repository, engine, max_body_bytes
-        self.tokens: Tokens = {token.encode(): UNNAMED} if token else {}
-        self.status_tokens: Tokens = {status_token.encode(): UNNAMED} if status_token else {}
+        self.tokens: Tokens | None = {token.encode(): UNNAMED} if token else None
+        self.status_tokens: Tokens | None = {status_token.encode(): UNNAMED} if status_token else None
         self._access_log, self._problems = access_log, problems
         self._metrics = Metrics(repository, engine, problems=problems)
         self._buffered_bytes = 0

@@ -70,7 +70,7 @@ class WatchedFiles:
             return None
 
 
-def read_tokens(path: Path) -> Tokens:
+def read_tokens(path: Path, *, may_be_empty: bool = False) -> Tokens:
     """Read one ``NAME: TOKEN`` per line. The first token needs no name.
 
     Unlike ``read_secret`` this accepts a file that others can read, as in a Kubernetes Secret.
@@ -97,6 +97,9 @@ def read_tokens(path: Path) -> Tokens:
             log.warning("line %d of %s is a token without a name; to name it, write NAME: TOKEN", number, path)
         if tokens.setdefault(token.encode(), name) != name:
             raise ConfigError(f"line {number} of {path} repeats a token", hint="give each name its own")
+    if not tokens and may_be_empty:
+        log.warning("%s has no token, so every client is refused", path)
+        return tokens
     if not tokens:
         raise ConfigError(f"{path} must contain one line per token", hint=f"openssl rand -hex 32 > {path}")
     if is_one_line:
@@ -106,17 +109,19 @@ def read_tokens(path: Path) -> Tokens:
     return tokens
 
 
-def authorise(headers: Mapping[bytes, bytes], tokens: Tokens) -> str:
-    """Return the name of a request's token; empty if the server has no tokens.
+def authorise(headers: Mapping[bytes, bytes], tokens: Tokens | None) -> str:
+    """Return the name of a request's token; empty if ``tokens`` is ``None``, so that the server needs none.
 
     Raises:
         RequestError: 401 if it has none of them.
     """
+    if tokens is None:
+        return ""
     scheme, _, given = headers.get(b"authorization", b"").partition(b" ")
     matches = [name for token, name in tokens.items() if hmac.compare_digest(given.strip(), token)]
-    if tokens and not (matches and scheme.lower() == b"bearer"):
+    if not (matches and scheme.lower() == b"bearer"):
         raise RequestError("missing or wrong token; send the header Authorization: Bearer TOKEN", 401)
-    return matches[0] if matches else ""
+    return matches[0]
 
 
 class Certificate:

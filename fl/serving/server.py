@@ -106,7 +106,8 @@ class ModelServer:
 
         def read_client_tokens() -> None:
             assert settings.token_file
-            api.tokens = read_tokens(settings.token_file)
+            # An empty file is a mistake at the start. Later, it revokes the last token.
+            api.tokens = read_tokens(settings.token_file, may_be_empty=bool(self._watched))
 
         if settings.status_token_file:
             api.status_tokens = read_tokens(settings.status_token_file)

@@ -393,6 +393,23 @@ def test_tokens_and_certificates_change_without_a_restart_and_broken_ones_are_re
         assert [code(token, old_ca) for token in ("second", "third")] == [200, 401]
 
 
+@pytest.mark.parametrize("rest", [b"", b"# ehr: only\n"])
+def test_deleting_the_last_token_revokes_it_and_admits_nobody(model, tmp_path, monkeypatch, rest):
+    monkeypatch.setattr(server_module, "POLL_S", 0.01)
+    secret = MountedSecret(tmp_path, token_file=b"ehr: only\n")
+    with running(file=model, token_file=tmp_path / "token_file") as server:
+
+        def code(**headers):
+            return server.http.post(INFER, json=request(), headers=headers).status_code
+
+        assert code(Authorization="Bearer only") == 200
+        secret.update(token_file=rest)
+        until(lambda: code(Authorization="Bearer only") == 401)
+        assert [code(), code(Authorization="Bearer")] == [401, 401]
+        secret.update(token_file=b"lab: new\n")
+        until(lambda: code(Authorization="Bearer new") == 200)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
