@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import io
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.data.tables import cells, header, words
+from fl.data.tables import cells, encodings, header, words
 from fl.data.tables.rules import ColumnRules, ReaderArguments
 from fl.data.tables.table import Table
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.system.installation.extras import require
 
 FORMATS = {
@@ -23,6 +25,8 @@ FORMATS = {
     ".xpt": ("SAS transport", "read_xport"),
 }
 """For each suffix: the name of the format, and pyreadstat's function."""
+_BYTES = "ISO-8859-1"
+"""Has a letter for each byte, so a text that is read with it can be decoded afterwards."""
 
 
 def read(path: Path, request: ReaderArguments) -> Table:
@@ -42,15 +46,19 @@ def read_cells(
 
     Raises:
         TaskError: If pyreadstat is not installed, the file is damaged, or it lacks a column.
+        FaultError: If the file states no encoding, and its texts are not valid in the declared one.
     """
     require("pyreadstat", extra="readstat")
     import pyreadstat
 
     form, function = FORMATS[path.suffix.lower()]
     reader = getattr(pyreadstat, function)
+    if needs_decoding := _states_no_encoding(path):
+        reader = functools.partial(reader, encoding=_BYTES)
     try:
         _, metadata = reader(str(path), metadataonly=True, output_format="dict")
-        places = (locate or functools.partial(header.locate, path, request.columns))(metadata.column_names)
+        titles = _decoded(path, metadata.column_names, request) if needs_decoding else metadata.column_names
+        places = (locate or functools.partial(header.locate, path, request.columns))(titles)
         names = {column: metadata.column_names[place] for column, place in places.items()}
         # pyreadstat recognises only a few of Stata's display formats for dates.
         stata = {code for code in metadata.original_variable_types.values() if code and code.startswith("%")}
@@ -62,6 +70,12 @@ def read_cells(
             extra_datetime_formats=[code for code in stata if code.lstrip("%-").lower().startswith("tc")],
         )
         labels = metadata.variable_value_labels
+        if needs_decoding:
+            data = {name: _decoded(path, values, request) for name, values in data.items()}
+            labels = {
+                name: dict(zip(texts, _decoded(path, list(texts.values()), request), strict=True))
+                for name, texts in labels.items()
+            }
         if form.startswith("SAS") and (catalog := _catalog(path)):
             _, formats = pyreadstat.read_sas7bcat(str(catalog), output_format="dict")
             labels = {name: formats.value_labels.get(code, {}) for name, code in metadata.variable_to_label.items()}
@@ -77,6 +91,32 @@ def read_cells(
             values = _as_shown(values, metadata.original_variable_types.get(name) or "")
         found[column] = values
     return found, f"{form} with the value labels of {' and '.join(labelled)}" if labelled else form
+
+
+def _states_no_encoding(path: Path) -> bool:
+    """Whether a file is a SAS transport file, or from Stata 13 or earlier, which pyreadstat would read as cp1252."""
+    if path.suffix.lower() != ".dta":
+        return path.suffix.lower() == ".xpt"
+    with contextlib.suppress(OSError), path.open("rb") as file:  # pyreadstat reports an unreadable file
+        return not re.match(rb"<stata_dta><header><release>(?!117)", file.read(40))
+    return False
+
+
+def _decoded(path: Path, values: Sequence[Any], request: ReaderArguments) -> Sequence[Any]:
+    """Decode texts that were read as ``_BYTES``, by the rules of a text file. An undecodable one is empty."""
+    raw = {text: text.encode(_BYTES) for text in values if isinstance(text, str) and not text.isascii()}
+    if not raw:
+        return values
+    lines = io.BytesIO(b"\n".join([b"", *raw.values()]))  # no text may pass for a byte order mark
+    try:
+        decoding = encodings.scan(path, lines, request.encoding, is_lenient=request.is_lenient)
+    except FaultError as err:
+        if err.code != encodings.CODE:
+            raise
+        raise encodings.undecodable_error(f"{path} has texts that are not {request.encoding or 'UTF-8'}") from None
+    texts = {text: decoding.decode(content) for text, content in raw.items()}
+    texts = {before: "" if encodings.UNDECODABLE in text else text for before, text in texts.items()}
+    return [texts.get(value, value) for value in values]
 
 
 def _as_shown(values: list[Any], form: str) -> list[Any]:

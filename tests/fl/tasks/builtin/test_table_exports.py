@@ -238,6 +238,31 @@ def test_the_run_file_may_list_value_labels_or_codes(tmp_path, name):
             np.testing.assert_equal(found, expected)
 
 
+def polish_file(path, encoding, **options):
+    """Write the towns Łódź and Kiel into a statistics file."""
+    town = "Łódź".encode(encoding)
+    frame = pd.DataFrame({"x": ["Q" * len(town), "Kiel"], "ill": [0, 1]})
+    WRITERS[path.name](frame, path, **options)
+    path.write_bytes(path.read_bytes().replace(b"Q" * len(town), town))
+    return path
+
+
+@pytest.mark.parametrize(("name", "options"), [("t.xpt", {}), ("t.dta", {"version": 12}), ("t.dta", {"version": 13})])
+def test_a_statistics_file_that_states_no_encoding_needs_a_declared_one(tmp_path, name, options):
+    towns = {"x": ["Kiel", "Łódź"]}
+    path = polish_file(tmp_path / name, "cp1250", **options)
+    assert read(path, categories=towns, encoding="cp1250")["x"].tolist() == [1, 0]
+    assert "neither UTF-8 nor in a declared encoding" in refused(tmp_path, categories=towns).public
+    assert tables.open_table(path, ["x"], is_lenient=True).is_missing("x").tolist() == [True, False]
+    assert read(polish_file(path, "utf-8", **options), categories=towns)["x"].tolist() == [1, 0]
+
+
+@pytest.mark.parametrize("name", ["t.sav", "t.dta"])
+def test_the_encoding_that_a_statistics_file_states_overrides_the_declared_one(tmp_path, name):
+    path = polish_file(tmp_path / name, "utf-8")
+    assert read(path, categories={"x": ["Kiel", "Łódź"]}, encoding="cp1250")["x"].tolist() == [1, 0]
+
+
 def test_user_defined_missing_values_are_missing(tmp_path):
     frame = pd.DataFrame({"x": [50.0, -9, 998], "ward": ["a", "zz", "a"], "ill": [0, 1, 1]})
     pyreadstat.write_sav(frame, tmp_path / "t.sav", missing_ranges={"x": [{"lo": 990, "hi": 999}, -9], "ward": ["zz"]})
