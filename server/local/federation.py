@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import tomli_w
 
-from fl.config import check_range, to_dict
+from fl.config import check_range, read_toml, to_dict
 from fl.config.bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control
 
 MAX_SITES = 256
+_PARTITION = f"{state_directory.PLACEHOLDER}/data"
 READY_WITHIN_S = supervisor.READY_WITHIN_S
 _SITE_MODULES = (
     "edge.site",
@@ -262,11 +263,17 @@ class LocalFederation:
                 f"{self.server.path} is the state directory of a centre",
                 hint="pass another directory: fl up --home DIR",
             )
+        names = list(self.config.names or NumberedSiteNames(self.config.sites))
+        for data in (self._site_home(name) / "data" for name in names):
+            if self._has_shards and _has_own_files(data):
+                raise BusyError(
+                    f"{data} has files that fl up did not write, and the site's partition would replace them",
+                    hint="move them away, or pass another directory: fl up --home DIR",
+                )
         (home / FEDERATION).unlink(missing_ok=True)
         if url := os.environ.pop(STORE_URL, None):  # that store belongs to another centre
             stack.callback(os.environ.__setitem__, STORE_URL, url)
         self.runs.mkdir(exist_ok=True)
-        names = list(self.config.names or NumberedSiteNames(self.config.sites))
         stack.callback(self._wait_for_sites_to_exit, names)  # runs after the group has closed
         self._group = stack.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
         self._group.erase(home / FEDERATION)
@@ -346,8 +353,10 @@ class LocalFederation:
         home.mkdir(mode=0o700, parents=True, exist_ok=True)
         # The egress log goes with the privacy ledger in secagg, or the new site would report a rolled-back ledger.
         identity = ("keys", "secagg", "egress", "certificates", "joining")
-        for earlier in (*identity, "studies", "outbox", "data", "serving", "models"):
+        for earlier in (*identity, "studies", "outbox", "serving", "models"):
             shutil.rmtree(home / earlier, ignore_errors=True)
+        if not _has_own_files(home / "data"):
+            shutil.rmtree(home / "data", ignore_errors=True)
         opt_ins.open_site(home / "policy.toml")
         opt_ins.allow_serving(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
         opt_ins.allow_analyses(home / "policy.toml", self.config.analyses)
@@ -370,7 +379,7 @@ class LocalFederation:
                 facts |= {"data_dir": str(site.data_dir), "task": to_dict(site.task)}
         if self._has_shards:
             (home / "data").mkdir()
-            facts["data_dir"] = f"{state_directory.PLACEHOLDER}/data"
+            facts["data_dir"] = _PARTITION
         if self.config.node_config:
             facts["node_config"] = dict(self.config.node_config)
         write_atomic(home / "site.toml", tomli_w.dumps(facts))
@@ -418,3 +427,13 @@ class LocalFederation:
 
     def _site_home(self, name: str) -> Path:
         return self.home / "sites" / name
+
+
+def _has_own_files(data: Path) -> bool:
+    """Whether a site's ``data/`` has files, and the last start did not write a partition there."""
+    if not (data.is_dir() and any(data.iterdir())):
+        return False
+    try:
+        return read_toml(data.with_name("site.toml")).get("data_dir") not in (_PARTITION, str(data))
+    except ConfigError:
+        return True

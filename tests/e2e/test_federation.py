@@ -92,6 +92,20 @@ def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
 
 
 @pytest.mark.extended
+def test_a_start_replaces_its_own_partition_and_keeps_other_data(up):
+    federation = up("--num-sites", "1", "--task", "digits")
+    data = federation.home / "sites/site-1/data"
+    federation.end()
+    up("--num-sites", "1", "--task", "digits").end()
+    up("--num-sites", "1").end()
+    assert not data.exists()
+    data.mkdir()
+    (data / "own.csv").write_text("x\n1\n")
+    up("--num-sites", "1")
+    assert (data / "own.csv").exists()
+
+
+@pytest.mark.extended
 def test_a_site_that_stops_too_slowly_leaves_no_process(up):
     federation = up("--num-sites", "1")
     supervisor = int((federation.home / "sites/site-1/lock").read_text())

@@ -8,7 +8,7 @@ from sqlalchemy import select
 from fl.errors import BusyError, ConfigError
 from fl.system.files import Lock
 from server.home import Home
-from server.local import federation
+from server.local import federation, shards
 from server.registry import join_tokens
 from server.registry.registrar import Registrar, init_home
 from server.scheduler import recover
@@ -49,6 +49,15 @@ def test_a_standalone_centre_is_not_replaced(tmp_path):
         federation.LocalFederation(federation.FederationConfig(home=tmp_path), say=print).__enter__()
     assert "--home" in caught.value.hint
     assert {path: path.read_bytes() for path in before} == before
+
+
+def test_a_partition_does_not_replace_files_that_a_user_put_into_a_site(tmp_path):
+    (own := tmp_path / "sites/site-1/data/own.csv").parent.mkdir(parents=True)
+    own.write_text("x\n1\n")
+    config = federation.FederationConfig(home=tmp_path, sites=1, data=shards.ShardsConfig(task="digits"))
+    with pytest.raises(BusyError, match="has files that fl up did not write"):
+        federation.LocalFederation(config, say=print).__enter__()
+    assert own.exists()
 
 
 def test_a_centre_initialised_after_fl_up_keeps_the_runs_but_not_the_sites(tmp_path):
