@@ -118,9 +118,15 @@ class Trial:
         return [(point, value) for point, value in found if math.isfinite(value)]
 
     def final(self, place: Place, metric: str) -> float | None:
-        """Return the last measured value, which may be non-finite, or ``None`` if there is none."""
-        values = (point.metrics.get(place, {}).get(metric) for point in reversed(self.points))
-        return next((value for value in values if value is not None), None)
+        """Return the value of the run's result, which may be non-finite, or ``None`` if there is none."""
+        values = {point.round: point.metrics.get(place, {}).get(metric) for point in self.points}
+        number = self._final_round([number for number, value in values.items() if value is not None])
+        return None if number is None else values[number]
+
+    def _final_round(self, measured: Sequence[int]) -> int | None:
+        """Return the last of these rounds, preferring those up to the one whose model is the run's result."""
+        result_round = self.facts.summary.result_round or math.inf
+        return max([number for number in measured if number <= result_round] or measured, default=None)
 
     @property
     def diverged_in(self) -> int | None:
@@ -155,11 +161,11 @@ class Trial:
         }
 
     def fairness(self, metric: str) -> Fairness | None:
-        """Return the fairness of the last model evaluated at the sites, or ``None`` if there is none.
+        """Return the fairness of the run's result at the sites, or ``None`` if there is none.
 
         No site is worst by a metric without a known direction.
         """
-        number = max((number for number in self.at_sites if self.spread(number, metric)), default=None)
+        number = self._final_round([number for number in self.at_sites if self.spread(number, metric)])
         if number is None or not direction_of(metric, self.directions):
             return None
         values = self.spread(number, metric)
@@ -196,7 +202,7 @@ def directions_of(trials: Iterable[Trial]) -> dict[str, str]:
 def comparable(trials: Sequence[Trial], stated: Mapping[str, str] | None = None) -> list[Trial]:
     """Give runs the same directions and, if any is personalised, all of them ``personalised_`` metrics.
 
-    Without personalisation, each site uses the global model, so the metrics are those of its last evaluation there.
+    Without personalisation, each site uses the global model, so the metrics are those of its evaluation there.
     The ``stated`` directions replace those of the runs.
     """
     directions = {**directions_of(trials), **(stated or {})}
@@ -208,8 +214,9 @@ def comparable(trials: Sequence[Trial], stated: Mapping[str, str] | None = None)
             facts = dataclasses.replace(trial.facts, config={**trial.facts.config, "evaluation": evaluation})
             trial = dataclasses.replace(trial, facts=facts)
         if is_personalised and trial.points and trial.is_finished and not trial.facts.summary.personalisation:
-            last = trial.points[-1]
-            trial = _with_personalised(trial, last.metrics.get("sites", {}), trial.at_sites.get(last.round, {}))
+            number = trial.facts.summary.result_round
+            result = next((point for point in trial.points if point.round == number), trial.points[-1])
+            trial = _with_personalised(trial, result.metrics.get("sites", {}), trial.at_sites.get(result.round, {}))
         found.append(trial)
     return found
 

@@ -17,6 +17,7 @@ from fl.journal.checkpoint import model_path
 from fl.metrics import operating_point
 from fl.runfile import RunConfig
 from fl.workflows.export import from_journal
+from simulations.report import compare
 from tests.support import evidence
 from tests.support import overfitting_study as studies
 from tests.support.overfitting_study import EXTERNAL, SITES
@@ -130,6 +131,9 @@ def test_with_only_patience_the_result_is_the_best_model(tmp_path):
     number, weights = studies.train(SITES)
     assert from_journal(study.directory).lineage["round"] == number < study.committed_rounds
     assert study.metrics["loss"] == pytest.approx(studies.metrics(weights, 0, SITES, "validation")["loss"], abs=1e-5)
+    (line,) = compare(study.directory).lines
+    assert line.final["loss"].mean == pytest.approx(study.metrics["loss"])
+    assert [fairness.round for fairness in line.fairness.values()] == [number]
 
 
 def test_a_failed_test_gives_no_validation_figures_in_its_place(tmp_path):
