@@ -7,6 +7,7 @@ import pytest
 
 from edge import upgrade
 from edge.home import Home
+from edge.status import isolation
 from fl import cli
 from tests.support import stored_states
 
@@ -67,6 +68,22 @@ def test_dormant_approvals_a_table_without_an_encoding_and_missing_data(tmp_path
     found = check(capsys, "site", home)
     assert "was lost" in found["policy"]["stops"]
     assert "unchecked" in found["studies and datasets"]
+
+
+def test_task_pods_that_will_refuse_custom_code(tmp_path, capsys):
+    home, pods = stored_states.unpack(LATEST, tmp_path) / "sites/berlin", tmp_path / "pods.toml"
+    (home / "site.toml").write_text(f'pods = "{pods}"\n' + (home / "site.toml").read_text())
+
+    def effects(keys):
+        pods.write_text(f'image = "task:1"\n{keys}')
+        return list(check(capsys, "site", home).get("custom code in task pods", ()))
+
+    assert list(check(capsys, "site", home)["custom code in task pods"]) == ["unchecked"]
+    assert effects("") == ["changes"]
+    assert effects("probe_port = 9444") == []
+    (home / isolation.MARKER).touch()
+    assert effects("probe_port = 9444") == ["stops"]
+    assert effects("require_network_policy = false") == []
 
 
 @pytest.mark.parametrize("release", stored_states.RELEASES)

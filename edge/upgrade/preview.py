@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from pathlib import Path
 
 from edge.home import Home
 from edge.owner import closed_policy
 from edge.owner.approvals import states, store
 from edge.reports import closed_keys, dataset_check, policy_report
-from edge.status import console_users
+from edge.runner.executors.pods import network_probe
+from edge.status import console_users, isolation
 from edge.upgrade import approvals, console_tokens, policy, remains, replies
 from fl.commands.upgrade_findings import Finding
+from fl.config import read_toml
 from fl.errors import FLError
 from fl.policy.loader import Policy
 
@@ -41,8 +45,9 @@ def findings(home: Home) -> Iterator[Finding]:
 
 
 def _under_owners_files(home: Home) -> Iterator[Finding]:
-    if home.site().pods:
+    if pods := home.site().pods:
         yield Finding("unchecked", "task images", "each needs this release too")
+        yield from _task_pods(home, pods)
     is_due = remains.has_unrecorded_policy(home)
     if is_due and policy.is_lost(home):
         yield Finding("stops", "policy", f"{home.policy} was lost, so the site refuses all work; restore it")
@@ -57,6 +62,21 @@ def _under_owners_files(home: Home) -> Iterator[Finding]:
     yield from _studies(home, rules, are_dormant=is_due and policy.has_dormant_approvals(home))
     if offered:
         yield from _datasets(home)
+
+
+def _task_pods(home: Home, pods: Path) -> Iterator[Finding]:
+    subject = "custom code in task pods"
+    try:
+        keys = read_toml(pods)
+    except FLError as err:
+        yield Finding("unchecked", subject, f"it needs an enforced NetworkPolicy; {err.message}")
+        return
+    if keys.get("require_network_policy") is False:
+        return
+    if isolation.is_unenforced(home, home.site()):
+        yield Finding("stops", subject, f"{isolation.UNENFORCED}; {isolation.FIX}")
+    elif not (keys.get("probe_port") or os.environ.get(network_probe.PORT_VARIABLE)):
+        yield Finding("changes", subject, f"it is refused unless the pod tests its isolation; {isolation.UNKNOWN_FIX}")
 
 
 def _studies(home: Home, rules: Policy, *, are_dormant: bool) -> Iterator[Finding]:

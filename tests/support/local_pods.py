@@ -21,6 +21,11 @@ from edge.home import Home
 from fl.system.network import ports
 
 
+def runner_keys():
+    """Return the keys of ``pods.toml`` for a runner whose pods share this machine's network."""
+    return {"owner": "tasks", "host": "127.0.0.1", "port": ports.free_port(), "require_network_policy": False}
+
+
 def read_only_mounts(manifest, *others):
     """Return the commands that mount a pod's data as containerd 1 does, which ignores ``recursiveReadOnly``."""
     volumes = {volume["name"] for volume in manifest["spec"]["volumes"] if "secret" not in volume}
@@ -52,7 +57,11 @@ class LocalPods(http.server.ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def config_for(self, home, **settings):
-        """Write a site's ``pods.toml``, and return its path. The site's namespace has the name of its directory."""
+        """Write a site's ``pods.toml``, and return its path. The site's namespace has the name of its directory.
+
+        Local pods share this machine's network, so isolation is waived. A setting of ``None`` is left out.
+        """
+        settings = {key: it for key, it in ({"require_network_policy": False} | settings).items() if it is not None}
         self.homes[home.name], path = home, self.folder / f"{home.name}.toml"
         keys = {"image": "local/task@sha256:" + "a" * 64, "namespace": home.name, "owner": "tasks", "host": "127.0.0.1"}
         path.write_text(tomli_w.dumps(settings | keys | {"port": ports.free_port()}))

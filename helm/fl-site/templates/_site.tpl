@@ -287,7 +287,7 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- $requests := dict -}}
 {{- range $name, $amount := $t.resources.requests }}{{ $_ := set $requests $name (toString $amount) }}{{ end -}}
 {{- $_ := set $toml "requests" $requests -}}
-{{- if include "site.requiresIsolation" . }}{{ $_ := set $toml "require_network_policy" true }}{{ end -}}
+{{- $_ := set $toml "require_network_policy" (eq (include "site.requiresIsolation" .) "true") -}}
 {{- if $t.autoSize }}{{ $_ := set $toml "auto_size" true }}{{ end -}}
 {{- $_ := set $toml "limits" (include "site.taskLimits" . | fromJson) -}}
 {{- if and (include "site.hasGpu" .) (eq $v.gpu.mode "dra") -}}

@@ -124,7 +124,7 @@ def make_site(kube, rights, site_image, tmp_path, monkeypatch):
         file.write_text(tomli_w.dumps({
             "image": site_image, "namespace": TASKS, "owner": "fl-task", "service_account": "fl-task", "idle_s": 30,
             "requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "1Gi"},
-            "tolerations": [UNSCHEDULABLE], **pods,
+            "tolerations": [UNSCHEDULABLE], "require_network_policy": False, **pods,
         }))  # fmt: skip
         site = Site(home, start=False, id=id, pods=str(file), **(task or {}))
         made.append(site)

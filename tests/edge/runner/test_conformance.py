@@ -217,8 +217,8 @@ def test_an_unenforced_policy_is_a_warning_until_a_pod_is_isolated(pod_site, pod
     assert not is_warned()
 
 
-def test_custom_code_is_refused_in_pods_that_are_not_isolated(pod_site, pods, conformance, tmp_path):
-    site = pod_site(require_network_policy=True)
+def test_by_default_custom_code_is_refused_in_pods_that_are_not_isolated(pod_site, pods, conformance, tmp_path):
+    site = pod_site(require_network_policy=None)
     imported = tmp_path / "imported"
     bundle = app_of(f"open({str(imported)!r}, 'w').close()\n{QUICK}")
     pods.is_enforcing = False

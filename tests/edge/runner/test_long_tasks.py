@@ -19,9 +19,9 @@ from fl.flower import records
 from fl.flower.wire import bundles
 from fl.policy import loss
 from fl.protocol.operations import Train
-from fl.system.network import ports
 from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
+from tests.support.local_pods import runner_keys
 from tests.support.policy_site import privacy
 from tests.support.probe_apps import HEAD, PROJECT, app_of
 
@@ -55,7 +55,7 @@ def test_a_pod_reports_progress_and_output_while_it_runs_and_survives_a_refused_
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     gate, imported = tmp_path / "gate", tmp_path / "imported"
     lines, refusals = [], []
-    config = load(PodConfig, {"image": IMAGE, "owner": "tasks", "host": "127.0.0.1", "port": ports.free_port()})
+    config = load(PodConfig, {"image": IMAGE, **runner_keys()})
     (tmp_path / "home" / "secagg").mkdir(parents=True)
     places = {"home": tmp_path / "home", "work": tmp_path / "work"}
     executor = PodExecutor(cluster, config, Limits(time_s=200.0), 1, site="berlin", say=lines.append, **places)

@@ -14,10 +14,10 @@ from fl.config import load
 from fl.errors import ConfigError
 from fl.flower.wire import messages
 from fl.protocol.requirements import REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report, Unmet
-from fl.system.network import ports
 from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
 from tests.support.egress import entries
+from tests.support.local_pods import runner_keys
 from tests.support.policies import opened
 from tests.support.wheels import app_requiring, build_wheel
 
@@ -84,7 +84,7 @@ def pods(cluster, tmp_path):  # noqa: F811
     started = []
 
     def start(bundle, wheelhouse=None, **keys):
-        keys |= {"image": IMAGE, "owner": "tasks", "host": "127.0.0.1", "port": ports.free_port()}
+        keys |= {"image": IMAGE, **runner_keys()}
         (tmp_path / "home/secagg").mkdir(parents=True)
         options = {"site": "berlin", "home": tmp_path / "home", "work": tmp_path / "work", "say": print}
         config, limits = load(PodConfig, keys), Limits(time_s=300.0)

@@ -16,11 +16,11 @@ from fl.data.access import DataAccess
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.protocol.operations import CheckData, Train
-from fl.system.network import ports
 from tests.edge.runner.executors.pods.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.executors.pods.test_pods import IMAGE, write_message
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
 from tests.support.failing_project import FILES, line_of
+from tests.support.local_pods import runner_keys
 from tests.support.policy_site import privacy
 from tests.support.probe_apps import PROJECT
 
@@ -108,7 +108,7 @@ def test_an_error_in_another_process_has_its_line_there(site, place, expected):
 
 @pytest.mark.extended
 def test_a_pod_reports_the_same_lines(cluster, tmp_path):  # noqa: F811
-    config = load(PodConfig, {"image": IMAGE, "owner": "tasks", "host": "127.0.0.1", "port": ports.free_port()})
+    config = load(PodConfig, {"image": IMAGE, **runner_keys()})
     (tmp_path / "home" / "secagg").mkdir(parents=True)
     places = {"home": tmp_path / "home", "work": tmp_path / "work"}
     executor = PodExecutor(cluster, config, Limits(time_s=200.0), 1, site="berlin", say=print, **places)

@@ -50,8 +50,9 @@ class PodConfig:
     """A second port of the runner, which the runner's NetworkPolicy allows and that of task pods denies. Each new pod
     tries it. Unset uses the environment variable `FEDFLEET_PROBE_PORT`; without that, isolation is not tested."""
 
-    require_network_policy: bool = False
-    """Refuse custom code unless its pod has found `probe_port` blocked. Built-in tasks run, with a warning."""
+    require_network_policy: bool = True
+    """Refuse custom code unless its pod has found `probe_port` blocked; built-in tasks run in any case. With `false`,
+    approved code may have the cluster's network."""
 
     idle_s: NonNegative | None = None
     """How long a pod waits for the next task of the same app and dataset. With a GPU it defaults to 0, which

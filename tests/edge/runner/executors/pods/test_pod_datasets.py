@@ -27,9 +27,8 @@ from fl.errors import NotNowError, RefusedError, StorageError
 from fl.flower.wire import messages
 from fl.link import task_file
 from fl.privacy.ledger import Charge, Ledger, ledger_path
-from fl.system.network import ports
 from tests.edge.runner.executors.pods.test_pods import IMAGE, OWNER, write_message
-from tests.support.local_pods import read_only_mounts
+from tests.support.local_pods import read_only_mounts, runner_keys
 from tests.support.probe_apps import app_of
 
 MOUNTS = {"tables": "/data/tables", "scans": "/data/scans", "archive": "/data/scans/mri/archive"}
@@ -173,8 +172,8 @@ def tables(tmp_path):
 def run(cluster, tables, tmp_path):
     """Return a function that runs a task on a dataset, and returns its outcome and the state that it left."""
     mounts = MOUNTS | {"tables": str(tables)}
-    keys = {"image": IMAGE, "volumes": VOLUMES, "mounts": mounts, "owner": "tasks", "host": "127.0.0.1"}
-    config, home = load(PodConfig, keys | {"port": ports.free_port()}), tmp_path / "home"
+    keys = {"image": IMAGE, "volumes": VOLUMES, "mounts": mounts}
+    config, home = load(PodConfig, keys | runner_keys()), tmp_path / "home"
     (home / "secagg").mkdir(parents=True)
     executor = PodExecutor(
         cluster, config, Limits(time_s=300.0), 1, site="berlin", home=home, work=tmp_path / "work", say=print

@@ -27,9 +27,9 @@ from fl.flower.records import RunFileJob
 from fl.flower.wire import messages
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from fl.system.network import ports
 from tests.edge.runner.executors.pods.test_pods import IMAGE, container, write_message
 from tests.support.inbox import message_for
+from tests.support.local_pods import runner_keys
 from tests.support.waiting import wait_until
 
 DEFAULT = {"cpu": "1", "memory": "1Gi"}
@@ -225,13 +225,7 @@ class ScriptedCluster:
 
 class Site:
     def __init__(self, folder, cluster, **keys):
-        keys = {
-            "image": IMAGE,
-            "owner": "tasks",
-            "host": "127.0.0.1",
-            "port": ports.free_port(),
-            "auto_size": True,
-        } | keys
+        keys = {"image": IMAGE, "auto_size": True, **runner_keys()} | keys
         self.home, self.cluster = Home(folder), cluster
         self.executor = executor.PodExecutor(
             cluster, load(PodConfig, keys), Limits(), 1, site="a", home=folder, work=folder / "work", say=print
