@@ -96,7 +96,6 @@ def test_a_start_replaces_its_own_partition_and_keeps_other_data(up):
     federation = up("--num-sites", "1", "--task", "digits")
     data = federation.home / "sites/site-1/data"
     federation.end()
-    up("--num-sites", "1", "--task", "digits").end()
     up("--num-sites", "1").end()
     assert not data.exists()
     data.mkdir()
