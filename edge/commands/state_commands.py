@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -137,7 +139,9 @@ def delete(
     freed_bytes = sum(map(size_bytes, paths))
     for path in paths:
         try:
-            remove_tree(path)
+            while os.path.lexists(path):
+                with contextlib.suppress(FileNotFoundError):  # the runner may be deleting it too
+                    remove_tree(path)
         except OSError as err:
             raise StorageError(f"cannot delete {path}: {err.strerror}") from err
     console.say(f"deleted {console.human_bytes(freed_bytes)} of site state")
