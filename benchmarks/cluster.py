@@ -46,6 +46,7 @@ def task_start(quick: bool) -> list[Row]:
         home.mkdir()
         pods: dict[str, Any] = {"image": images[0], "namespace": TASKS, "owner": "fl-task", "idle_s": 60}
         pods |= {"service_account": "fl-task", "requests": {"cpu": "100m", "memory": "256Mi"}}
+        pods["require_network_policy"] = False
         (home / "pods.toml").write_text(tomli_w.dumps(pods))
         site = Site(home, pods=str(home / "pods.toml"))
         try:

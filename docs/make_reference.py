@@ -64,7 +64,7 @@ FIELDS: Mapping[str, str] = {
     "base_bytes": "size of the frozen tensors",
     "because": "why the round closed",
     "cause": "in `run_suspended` and `run_waiting`, what the run waits for; otherwise the typed cause of the "
-    "reason, such as `disk_full` or `deadline`, or null. Lines of earlier releases lack it",
+    "reason, such as `disk_full` or `deadline`, or null",
     "causes": "the typed causes of those `reasons` that have one",
     "studies": "the ID of the study that waits at each pending site",
     "study": "the ID of the study that awaits the site owner's approval",
