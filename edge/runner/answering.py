@@ -112,6 +112,8 @@ class Answerer:
         """Whether the task has logged an error."""
         self.is_state_stored = False
         """Whether the app state store has the task's state, so that the inbox need not keep it."""
+        self.app_state: AppState | None = None
+        """The stored state that belongs to a Flower app's reply."""
         self._reply_store: RepeatableReply | None = None
 
     def review(self) -> None:
@@ -224,6 +226,7 @@ class Answerer:
         if stored := self._earlier_reply(admitted, watch):
             clientapp.write_repeated(self._answered, task, stored)
             record.is_from_app = True
+            self.app_state = admitted.app_state
             record.is_repeated = True
             record.release = stored.release
             admitted.permit.bind_rows(stored.release)
@@ -374,6 +377,7 @@ class Answerer:
             cause = None
         else:
             self.is_state_stored = True
+            self.app_state = state
             return outcome
         self._answered.unlink()  # frees the space for the error reply
         return dataclasses.replace(outcome, failure=failure, detail=detail, cause=cause)

@@ -161,7 +161,9 @@ class InboxSource:
         if not self._inbox.has_message(self._message_id):
             raise MessageCancelledError
 
-    def deliver(self, task: Task, reply: clientapp.SerialisedReply, answered: Path) -> None:
+    def deliver(
+        self, task: Task, reply: clientapp.SerialisedReply, answered: Path, app_state: link.AppState | None
+    ) -> None:
         """Send the logged reply from the output file ``answered``. Repeatable after a crash.
 
         The context is stored first, then the reply's files, then the reply, so that the next task finds that context.
@@ -177,6 +179,8 @@ class InboxSource:
             path_of("").parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             packed, _ = envelope.pack(reply.head, reply.pieces, path_of)
             envelope.set_reason(packed, reply.reason)
+            if app_state is not None:
+                packed.app_state.CopyFrom(app_state)
             attachment = task_file.attachment_path(answered)
             if reply.file and attachment.exists():  # otherwise it was moved before a restart
                 attachment.rename(path_of(reply.file))

@@ -227,4 +227,5 @@ class Runner:
         reply = clientapp.read_reply(self._answered)
         if self._answerer.is_state_stored and reply.context:
             reply = dataclasses.replace(reply, context=without_stored_state(reply.context))
-        self._inbox.deliver(task, reply, self._answered)
+        state = self._answerer.app_state
+        self._inbox.deliver(task, reply, self._answered, state.stated if state else None)

@@ -2,7 +2,7 @@
 
 A site fails such a request before it computes anything (``fl.worker.state_versions``). Leaving that site out would
 change the model too, so the run fails. After ``allow_reset``, the requests let a site start again with an empty state,
-which it reports in a warning.
+which it reports in a warning. For a Flower app, the centre notices the loss (``fl.flower.apps.client_state``).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from fl.runfile import RunConfig
 OTHERS_WAIT_S = 60.0
 """How long a failing run waits for the other sites, so that it names all at once. A silent one is probably training."""
 MAX_NAMED = 50
+_HINT = "have the owners restore it, then fl run resume; or continue without it: fl run resume --reset-missing-state"
 
 
 class MissingStateError(RunError):
@@ -81,11 +82,19 @@ def error(journal: Journal, sites: Collection[str]) -> MissingStateError:
         for site in sorted(sites)[:MAX_NAMED]
     ]
     more = f" and {len(sites) - len(named)} more" if len(sites) > len(named) else ""
-    hint = "have the owners restore it, then fl run resume; or continue without it: fl run resume --reset-missing-state"
+    hint = _HINT
     if load_config(journal.directory).get("simulation") is not None:
         hint = "restore site-state/ in the journal, or start a new run"
     message = f"site state is missing or damaged at {', '.join(named)}{more}"
     return MissingStateError(message, hint=hint, code="state_missing", cause=Cause.STATE_MISSING)
+
+
+def app_error(state: RunState, site: str) -> MissingStateError:
+    """Return the error of a Flower app whose site has lost its ``context.state``."""
+    message = f"{site} has lost the app's context.state"
+    if state.resume_disabled:  # without the cause, for which reports and pages would offer to resume
+        return MissingStateError(message, hint="start a new run", code="state_missing")
+    return MissingStateError(message, hint=_HINT, code="state_missing", cause=Cause.STATE_MISSING)
 
 
 def allow_reset(journal: Journal, user: str) -> None:
@@ -100,5 +109,5 @@ def allow_reset(journal: Journal, user: str) -> None:
     if open_round and (open_round.landed or open_round.sum):  # these updates will be aggregated, and their state named
         last_round += 1
     choice = events.StateResetAllowed(last_round=last_round, user=user)
-    if choice not in state.state_resets:
+    if state.is_app or choice not in state.state_resets:  # an app's choices count by their order, not by their round
         journal.append(choice)

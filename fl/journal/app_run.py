@@ -21,8 +21,8 @@ EARLIER_FILES, RETAINED_FILES = "files.earlier", "files.kept"
 """Its name until a restarted app has caught up in a new directory, and the home of files that were not rewritten."""
 REPLAY = "replay"
 """Subdirectory with the secret seed and the recorded Grid calls. No API, report, export or backup includes it."""
-SEED, CALLS = "seed", "calls"
-"""File names of the seed and of the recorded calls in that subdirectory."""
+SEED, CALLS, ORIGINS = "seed", "calls", "origins.json"
+"""File names of the seed, the recorded calls and the origins of the sites' states in that subdirectory."""
 DEFAULT_REPLAY_LIMIT_BYTES = 4 * 1024**3
 
 

@@ -485,6 +485,7 @@ class Envelope(_message.Message):
     IS_QUERY_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
+    APP_STATE_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """Flower's Message without its content, with its id"""
     stage: _builtins.str
@@ -515,6 +516,10 @@ class Envelope(_message.Message):
     def transfer(self) -> Global___Transfer:
         """for a run file's request"""
 
+    @_builtins.property
+    def app_state(self) -> Global___AppState:
+        """for a reply of a resumable Flower app"""
+
     def __init__(
         self,
         *,
@@ -527,14 +532,40 @@ class Envelope(_message.Message):
         is_query: _builtins.bool = ...,
         error: Global___ErrorDetails | None = ...,
         transfer: Global___Transfer | None = ...,
+        app_state: Global___AppState | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "object_file", b"object_file", "prefetch", b"prefetch", "transfer", b"transfer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["app_state", b"app_state", "error", b"error", "object_file", b"object_file", "prefetch", b"prefetch", "transfer", b"transfer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage", "transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_state", b"app_state", "error", b"error", "files", b"files", "head", b"head", "is_query", b"is_query", "object_file", b"object_file", "objects", b"objects", "prefetch", b"prefetch", "stage", b"stage", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Envelope: _TypeAlias = Envelope  # noqa: Y015
+
+@_typing.final
+class AppState(_message.Message):
+    """The context.state that a site stored with a reply; see fl.flower.apps.client_state."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    origin: _builtins.str
+    """the digest of the first request that the site remembers of this run"""
+    is_empty: _builtins.bool
+    def __init__(
+        self,
+        *,
+        origin: _builtins.str = ...,
+        is_empty: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_empty", b"is_empty", "origin", b"origin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AppState: _TypeAlias = AppState  # noqa: Y015
 
 @_typing.final
 class Transfer(_message.Message):

@@ -381,7 +381,9 @@ class RunActions:
     def _allow_state_reset(self, actor: Actor, run: Run) -> None:
         """Journal the choice before the run is queued, because its ServerApp then holds the journal."""
         directory = self._context.home.runs / run.name
-        if run.is_app or not missing_state.is_possible(RunConfig.from_dict(load_config(directory))):
+        if not (
+            run.has_journal if run.is_app else missing_state.is_possible(RunConfig.from_dict(load_config(directory)))
+        ):
             raise ConfigError(
                 f"run {run.name} has no site state to reset", hint="resume it without --reset-missing-state"
             )

@@ -20,6 +20,7 @@ from fl.flower.apps import seed
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
+from fl.report.state_resets import reset_sites
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
@@ -202,6 +203,35 @@ def test_an_app_that_depends_on_the_clock_stops_where_it_diverges(federation, tm
     assert "diverged" in ended.reason
     assert "config" in ended.reason
     assert run.trained("site-1") == [1]
+
+
+@pytest.mark.extended
+def test_a_lost_state_stops_the_run_until_it_is_restored_or_reset(federation, tmp_path):
+    def check_stopped(sessions):
+        wait_until(lambda: load_state(run.journal).sessions == sessions and run.has_failed(), timeout_s=120)
+        assert "site-2 has lost the app's context.state" in run.end().reason
+        wait_until(lambda: run.command("show", run.name)["status"] == "failed", timeout_s=60, tick_s=0.5)
+
+    run = Run(federation, tmp_path, "strategy", ["sending"] * 3)
+    stored = federation.home / "sites" / "site-2" / "app-state"
+    run.held[0].unlink()
+    with run.at_gate(2):
+        shutil.move(stored, tmp_path / "volume")
+    check_stopped(1)
+    shutil.rmtree(stored)
+    shutil.move(tmp_path / "volume", stored)
+    run.command("resume", run.name, "--detach")
+    wait_until(lambda: load_state(run.journal).sessions == 2, timeout_s=120)
+    with run.at_gate(3):
+        shutil.rmtree(stored)
+    check_stopped(2)
+    run.command("resume", run.name, "--reset-missing-state", "--detach")
+    wait_until(lambda: load_state(run.journal).sessions == 3, timeout_s=120)
+    assert run.end().status == "completed", run.end().reason
+    assert reset_sites(load_state(run.journal)) == ["site-2"]
+    (model,) = load_file(model_path(run.journal, 3)).values()
+    lost = (3 - 1) * 2 / 10 / len(SITES)  # site-2 counted the third round as its first
+    np.testing.assert_allclose(model, expected(run.seed, 3) - lost, atol=1e-5)
 
 
 @pytest.mark.extended

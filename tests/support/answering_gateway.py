@@ -32,6 +32,8 @@ class Peers:
         self.directory, self.path = directory / "files" / str(RUN), directory / "gateway.sock"
         self.directory.mkdir(parents=True)
         self.received, self.prefetched, self.transfers = [], [], []
+        self.app_states = {}
+        """What the replies of each node say about its state."""
         self._stack = contextlib.ExitStack()
 
     def __enter__(self):
@@ -86,4 +88,6 @@ class Peers:
         packed = ObjectFiles().pack(reply, self.directory, {})[0]
         if reply.has_error():
             set_reason(packed, messages.reason_of(reply.error))
+        if stated := self.app_states.get(metadata.dst_node_id):
+            packed.app_state.CopyFrom(stated)
         return packed

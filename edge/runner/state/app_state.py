@@ -27,6 +27,7 @@ from fl.errors import RefusedError
 from fl.flower import node
 from fl.flower.wire import messages, node_state
 from fl.flower.wire.task import Task
+from fl.link import link_pb2 as link
 from fl.protocol.release import Release
 from fl.protocol.study import DEFAULT_DATASET
 
@@ -62,8 +63,8 @@ class AppState:
         self._stored = store.head(self._key)
         if self._stored and self._stored.binding != binding:
             raise RefusedError("the run's dataset at this site or its run config has changed", hint=NEW_RUN)
-        self._head = self._stored or Head(binding=binding, folder=str(task.run_id))
         self._request, self._created_s = node_state.request_of(task, configs)
+        self._head = self._stored or Head(binding=binding, folder=str(task.run_id), origin=self._request)
         stage = messages.config_record(task.message_id, configs, node.STAGE_RECORD)
         self._is_secure = stage is not None
         self._step, self._attempt = "", 0
@@ -78,6 +79,11 @@ class AppState:
     def folder(self) -> str:
         """The name of the app's working directory, which stays the same when the run is resumed."""
         return self._head.folder
+
+    @property
+    def stated(self) -> link.AppState:
+        """What a reply tells the centre about the stored state; see ``fl.flower.apps.client_state``."""
+        return link.AppState(origin=self._head.origin, is_empty=not self._head.state)
 
     def stored_reply(self) -> clientapp.StoredReply | None:
         """Return the reply if the request was answered before; ``None`` if the app must run.
@@ -148,6 +154,7 @@ class AppState:
             head = head.with_reply(self._request, self._created_s, content.size_bytes, limit_bytes)
         if files or head != self._stored:
             self._store.commit(self._key, head, files)
+        self._head = head
 
     @property
     def _directory(self) -> Path:

@@ -46,6 +46,8 @@ class Head:
     """Digest of the dataset and the run config with which the state was computed."""
     folder: str
     """The name of the run's working directory in ``runs/``: its first Flower run id."""
+    origin: str = ""
+    """The digest of the first request. The centre notices a lost head by its change."""
     state: str = ""
     """The SHA-256 of the state; empty if the state is empty."""
     step: str = ""

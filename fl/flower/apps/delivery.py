@@ -10,6 +10,7 @@ import collections
 import contextlib
 import copy
 import dataclasses
+import functools
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -19,7 +20,8 @@ import httpx
 from flwr.app import ArrayRecord, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
-from fl.errors import ProcessError
+from fl.errors import FLError, ProcessError
+from fl.flower.apps.client_state import ClientStates
 from fl.flower.apps.grid import POLL_S, AppGrid, SecureRound, SecureSum
 from fl.flower.grid.direct_grid import DirectGrid
 from fl.flower.grid.grid_sites import site_id
@@ -49,10 +51,15 @@ class Delivery(AppGrid):
     Args:
         grid: Flower's Grid.
         sites: Returns the sites that are permitted now; ``None`` for all.
+        states: Checks that no site has lost its ``context.state``.
     """
 
-    def __init__(self, grid: Grid, sites: Callable[[], Collection[str] | None] = lambda: None) -> None:
+    def __init__(
+        self, grid: Grid, sites: Callable[[], Collection[str] | None] = lambda: None, states: ClientStates | None = None
+    ) -> None:
         self._grid, self._sites = DirectGrid.of(grid), sites
+        if states:
+            self._grid.check_app_state = functools.partial(self._check_state, states)
         self._permitted = sites()
         self._names: dict[int, str] = {}
         self._unsent: dict[str, _Unsent] = {}
@@ -60,7 +67,7 @@ class Delivery(AppGrid):
         """The messages that were sent, each with its copy for resending, if that is still stored."""
         self._latest: dict[int, collections.deque[str]] = collections.defaultdict(collections.deque)
         self._is_in_secure_round = False
-        self._failure: ProcessError | None = None
+        self._failure: FLError | None = None
         self._lock = threading.RLock()
 
     def set_run(self, run: Any) -> None:
@@ -152,9 +159,16 @@ class Delivery(AppGrid):
             self._is_in_secure_round = previous
 
     def check(self) -> None:
-        """Raise the ``ProcessError`` of a failed call to SuperLink again, because the app may have caught it."""
+        """Raise the error of a failed call to SuperLink or of a lost state again. The app may have caught it."""
         if self._failure:
             raise self._failure
+
+    def _check_state(self, states: ClientStates, node_id: int, stated: link.AppState) -> None:
+        try:
+            states.check(self._names[node_id], stated)
+        except FLError as err:
+            self._failure = self._failure or err
+            raise
 
     @contextlib.contextmanager
     def _calling_superlink(self) -> Iterator[None]:

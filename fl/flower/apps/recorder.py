@@ -54,13 +54,14 @@ class Recorder(GridLayer):
     Args:
         inner: The next layer.
         journal: The run's journal.
+        lock: Guards the journal, if a lower layer writes it too.
     """
 
-    def __init__(self, inner: AppGrid, journal: Journal) -> None:
+    def __init__(self, inner: AppGrid, journal: Journal, lock: threading.RLock | None = None) -> None:
         super().__init__(inner)
         self._journal, self._rounds = journal, Rounds(journal)
         self._rounds.peek, self._waiting = inner.peek, Waiting(journal)
-        self._lock = threading.RLock()
+        self._lock = lock or threading.RLock()
         self._storage_error: StorageError | None = None
         self._result: _Result | None = None
         self._aggregate: _Result | None = None

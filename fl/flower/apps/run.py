@@ -7,6 +7,7 @@ import contextlib
 import functools
 import os
 import socket
+import threading
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from fl.aggregation.waiting.suspension import SuspendedError
 from fl.errors import ProcessError, RunError, StorageError, cause_of
 from fl.flower.approvals import await_sites
 from fl.flower.apps import app_copy, process, requirements, seed
+from fl.flower.apps.client_state import ClientStates
 from fl.flower.apps.delivery import Delivery
 from fl.flower.apps.exits import handling_exit
 from fl.flower.apps.recorder import Recorder
@@ -52,9 +54,10 @@ def run_with_journal(
         if journal.state.status == "completed":
             return context
         permitted = _permitted_sites(directory, settings.sites)
-        delivery = Delivery(grid, permitted)
+        lock = threading.RLock()
+        delivery = Delivery(grid, permitted, ClientStates(journal, lock))
         replay = Replay(delivery, journal, limit_bytes=settings.replay_limit_bytes)
-        recorder = Recorder(replay, journal)
+        recorder = Recorder(replay, journal, lock)
         reconnecting.take_absent(directory, console.say)
         # Before RunStarted, so that an app that only waited has not started, and survives a restore from a backup.
         started = events.RunStarted(pid=os.getpid(), host=socket.gethostname())

@@ -91,6 +91,8 @@ class DirectGrid(Grid):
         if self.gateway.path is None:
             raise RunError("this ServerApp was not started by a fedfleet centre", hint="start it with fl run start")
         self._grid = grid
+        self.check_app_state: Callable[[int, link.AppState], None] = lambda node_id, stated: None
+        """Called before a whole reply is returned, with its node and what that says about its state. It may raise."""
         self._run_id: int = grid.run.run_id
         self._nodes, self._files = Nodes(grid, self.gateway, self._run_id), ObjectFiles()
         self._calls, self._changed = threading.RLock(), threading.Condition()
@@ -228,6 +230,8 @@ class DirectGrid(Grid):
             message = reply.message()
             is_lost = reply.error is None and message.has_error() and message.error.code == UNAVAILABLE
             if not (is_lost and self.resend(reply, message.error)):
+                if reply.app_state is not None:
+                    self.check_app_state(reply.node_id, reply.app_state)
                 yield message
 
     def peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:

@@ -31,6 +31,13 @@ class Reply:
         self._head, self._request = head, request
         self.reply_to = request.message_id
         """The id that ``push_messages`` returned for the message, also if the message was resent."""
+        self.app_state: link.AppState | None = None
+        """What the site says about a Flower app's ``context.state``, if anything."""
+
+    @property
+    def node_id(self) -> int:
+        """The node that was asked."""
+        return self._request.dst_node_id
 
     @property
     def error(self) -> Error | None:
@@ -105,6 +112,7 @@ class SiteReply(Reply):
         if head.has_error():
             head = with_reason(head, reason_in(envelope, head.error.reason or ""))
         super().__init__(head, request)
+        self.app_state = envelope.app_state if envelope.HasField("app_state") else None
         self._envelope, self._directory, self._max_bytes = envelope, directory, max_bytes
         self._object_file = self._upload(envelope.object_file.digest)
 

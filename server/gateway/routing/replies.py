@@ -20,6 +20,7 @@ from server.settings.gateway import MIB
 
 MAX_HEAD_BYTES = MIB
 """Maximum size of a reply's header, which includes the reason of an error."""
+MAX_ORIGIN_CHARS = 64
 
 
 def accept(message: DirectMessage, head: Head, reply: link.Envelope, files: Files) -> link.Envelope:
@@ -35,6 +36,9 @@ def accept(message: DirectMessage, head: Head, reply: link.Envelope, files: File
     files.discard(message, keep=named)
     accepted = link.Envelope(head=reply.head, objects=reply.objects)  # a copy, without any unknown fields
     set_reason(accepted, reason_in(reply))
+    if reply.HasField("app_state"):
+        stated = reply.app_state
+        accepted.app_state.CopyFrom(link.AppState(origin=stated.origin[:MAX_ORIGIN_CHARS], is_empty=stated.is_empty))
     if reply.object_file.digest:
         accepted.object_file.digest = reply.object_file.digest
         accepted.object_file.size_bytes = reply.object_file.size_bytes

@@ -63,7 +63,8 @@ LINK_FIELDS = {
     "FileRef": "digest size_bytes |",
     "SiteFrame": "reply | open inline_bytes ledger_marks",
     "OpenExchange": "| signature held headers",
-    "Envelope": "head objects object_file files error | prefetch stage is_query transfer",
+    "Envelope": "head objects object_file files error | prefetch stage is_query transfer app_state",
+    "AppState": "| origin is_empty",  # the app's code decides whether it keeps a state
     "Transfer": "| down_bytes up_bytes deadline_s is_flexible base difference",
     "Difference": "| file old_model new_model",
     "ErrorDetails": "cause | until_s study",

@@ -91,6 +91,26 @@ def test_state_and_files_survive_a_resume_and_a_repeated_request_does_not_run_th
     assert {stat.S_IMODE(path.stat().st_mode) for path in (site.home / "app-state").rglob("*")} == {0o600, 0o700}
 
 
+@pytest.mark.extended
+def test_a_reply_names_the_origin_of_the_state_which_changes_only_if_the_state_is_lost(site, tmp_path):
+    def stated(*arguments, **question):
+        run.deliver(*arguments, **question)
+        wait_until(site.node.has_reply, 60, "no reply came")
+        found = site.node.inbox.replies()[0].app_state
+        site.node.take()
+        return found.origin, found.is_empty
+
+    run, heads = Run(site), set(site.home.glob("app-state/*/head.json"))
+    origin, is_empty = stated(stateless=True)
+    assert is_empty
+    assert stated(needs=str(tmp_path / "data")) == (origin, False)  # an error reply
+    run.resume()
+    assert [stated(), stated(run.created_at)] == [(origin, False)] * 2
+    (head,) = set(site.home.glob("app-state/*/head.json")) - heads
+    shutil.rmtree(head.parent)
+    assert stated()[0] not in ("", origin)
+
+
 def test_a_request_that_failed_is_computed_again_from_the_state_before_it(site, tmp_path):
     run, needs = Run(site), str(tmp_path / "data")
     run.ask()
