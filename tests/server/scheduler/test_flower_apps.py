@@ -401,3 +401,10 @@ def test_an_app_without_a_journal_outlasts_a_short_server_error(play, minutes, s
         play.tick(minutes, every_s=60)
     play.tick(every_s=60)
     assert play.run(name).state == state
+
+
+def test_an_app_can_be_resumed_without_the_state_that_its_sites_have_lost(play):
+    name = submit(play)
+    play.actions.runs.pause(ADA, name)
+    play.actions.runs.resume(ADA, name, reset_missing_state=True)
+    assert [choice.user for choice in load_state(play.centre.home.runs / name).state_resets] == [ADA.who]
