@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import multiprocessing
-import os
-import shutil
 import sys
 import tempfile
 import time
@@ -26,6 +24,7 @@ from fl.protocol.port import Reply
 from fl.secagg.identity import Identity
 from fl.secagg.roster import Entry, Roster, sign_roster
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
+from fl.system.machine import portable
 from fl.worker.secagg import SecureSite
 from simulations.engine import executors
 from simulations.engine.process import WorkerProcess, is_fork_safe
@@ -37,7 +36,6 @@ DAY_S = 86_400
 MIN_SITES_TO_FORK = 64
 """Number of sites from which a stage takes longer than starting worker processes."""
 
-SHARED_MEMORY = "/dev/shm"  # noqa: S108
 MAX_SITES_IN_MEMORY = 100
 MIN_SHARED_BYTES = 1 << 30
 """Room for the receipts of that many sites."""
@@ -45,9 +43,8 @@ MIN_SHARED_BYTES = 1 << 30
 
 def key_directory(num_sites: int) -> tempfile.TemporaryDirectory[str]:
     """Create a directory for ``secure_federation``, in memory if possible, because each stage syncs a site's ledger."""
-    is_usable = num_sites <= MAX_SITES_IN_MEMORY and os.access(SHARED_MEMORY, os.W_OK)
-    has_room = is_usable and shutil.disk_usage(SHARED_MEMORY).free >= MIN_SHARED_BYTES
-    return tempfile.TemporaryDirectory(dir=SHARED_MEMORY if has_room else None)
+    parent = portable.memory_directory(MIN_SHARED_BYTES) if num_sites <= MAX_SITES_IN_MEMORY else None
+    return tempfile.TemporaryDirectory(dir=parent)
 
 
 def secure_federation(

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import os
 import resource
+import shutil
 import signal
 import sys
 import time
@@ -20,6 +21,7 @@ from fl.errors import InputError
 from fl.system.handles import open_descriptor
 from fl.system.machine import cgroup
 
+SHARED_MEMORY = "/dev/shm"  # noqa: S108
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 MAX_SOCKET_PATH_BYTES = 103
@@ -150,3 +152,9 @@ def socket_name(path: Path) -> Iterator[str]:
         with tempfile.TemporaryDirectory(dir="/tmp") as short:  # TMPDIR is itself long on macOS
             Path(short, "d").symlink_to(path.parent.absolute())
             yield f"{short}/d/{path.name}"
+
+
+def memory_directory(min_free_bytes: int) -> str | None:
+    """Return a writable directory whose files stay in memory; ``None`` if there is none with that much room."""
+    has_room = os.access(SHARED_MEMORY, os.W_OK) and shutil.disk_usage(SHARED_MEMORY).free >= min_free_bytes
+    return SHARED_MEMORY if has_room else None

@@ -322,7 +322,7 @@ def _explained(err: Exception, file: str, project: Path) -> TaskError:
     problem = f"{place} failed during the export: {one_line(f'{type(err).__name__}: {err}', 300)}"
     if getattr(err, fedfleet_refusals.MARK, "") == "network":
         hint = "it has no network, as at a site; run it by hand once, so that a pretrained model is in the cache"
-    elif isinstance(err, OSError) or "file" in str(err).lower():  # some libraries have error classes of their own
+    elif isinstance(err, OSError):
         hint = f"{_READ_HINT}; {hint}"
     return TaskError(problem, hint=hint)
 
