@@ -114,7 +114,8 @@ class GLM(GLMOptions):
             return by_site.answer(self, step, rows)
         self._check_name(step)
         if step.name == "moments":
-            counts = inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
+            counts = inference.count_levels(self, step, rows)
+            counts |= dependence.answer(step, rows, self._event_column(), self.weights)
             return self.design.answer(rows) | self._describe_outcome(rows) | counts
         local = self._evaluate(step, rows)
         if step.name in ("sandwich", "firth"):

@@ -220,7 +220,7 @@ class TableSource(Tabular):
             _miscoded=find_miscoded(self, table, site_rows, site),
             _site=site.id,
             _min_cell=site.access.min_cell,
-            _unnamed=unnamed if unnamed and unnamed.repeat_in(included) else None,
+            _unnamed=unnamed.among(included) if unnamed else None,
             _persons=table.keys(person)[included] if person and site.access.id_column else None,
         )
 

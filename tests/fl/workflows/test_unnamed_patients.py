@@ -1,11 +1,14 @@
 """A table's unused column of patients. The labels are coin flips, so an honest accuracy is about 0.5."""
 
 import contextlib
+import dataclasses
 
 import numpy as np
 import pandas as pd
 import pytest
 
+from fl.analyses import dependence
+from fl.analyses.steps import Step
 from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.data.holdout import Holdout
@@ -100,9 +103,35 @@ def test_other_tables_are_neither_refused_nor_reported(tmp_path, frame, options,
     assert not found
 
 
-def test_a_regression_reports_patients_with_several_rows(tmp_path):
+ANALYSES = {
+    "logistic": {"name": "glm", "formula": "ill ~ x0"},
+    "linear": {"name": "glm", "formula": "x1 ~ x0", "family": "gaussian"},
+    "cox": {"name": "cox", "formula": "Surv(days, ill) ~ x0"},
+    "curve": {"name": "kaplan_meier", "formula": "Surv(days, ill) ~ 1", "step": 1, "until": 6},
+}
+
+
+@pytest.mark.parametrize("name", ANALYSES)
+def test_an_analysis_refuses_to_treat_a_patients_rows_as_independent(tmp_path, name):
+    site_with(visits().assign(days=lambda frame: frame.visit + 1), tmp_path)
+    with pytest.raises(RunError, match=r"task\.group is not set, so the standard errors"):
+        run(tmp_path, ANALYSES[name])
+
+
+@pytest.mark.parametrize("settled", [{"group": "Patient ID"}, {"group": ""}, {"robust": False}])
+def test_a_run_file_can_say_which_rows_are_independent(tmp_path, settled):
     site_with(visits(), tmp_path)
-    task = {"name": "glm", "formula": "ill ~ x0"}
-    assert "as independent" in str(run(tmp_path, task).warnings)
-    for settled in ({"group": "Patient ID"}, {"group": ""}, {"robust": False}):
-        assert not run(tmp_path, task | settled).warnings
+    result = run(tmp_path, ANALYSES["logistic"] | settled)
+    assert (result.status, list(result.warnings)) == ("completed", [])
+
+
+def test_the_intervals_of_one_follow_up_are_only_reported(tmp_path):
+    site_with(visits().assign(ill=lambda frame: frame.ill * (frame.visit == 5)), tmp_path)
+    assert "as independent" in str(run(tmp_path, ANALYSES["logistic"]).warnings)
+
+
+def test_the_owners_id_column_defines_the_clusters(tmp_path):
+    frame = visits().assign(case=lambda frame: frame["Patient ID"])
+    site = site_with(frame, tmp_path, access=DataAccess(id_column="case"))
+    rows = create("glm", {"formula": "ill ~ x0"}).read(dataclasses.replace(site, split=Holdout(fraction=0).as_split()))
+    assert dependence.answer(Step("moments", {dependence.KEY: True}), rows, "ill")[dependence.KEY] == [150, False]
