@@ -38,7 +38,8 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     An earlier run's are used instead if the query would reveal a site; see ``earlier_scaling``.
 
     Raises:
-        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
+        RunError: If fewer than the quorum answer in ``round.attempts`` attempts, an input cannot be scaled, or fewer
+            than two classes occur.
     """
     data = config.data
     assert data
@@ -69,11 +70,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
             if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
                 raise DeclinedError(err.message) from err
             raise
-        for name, cause in found.basis.absent.items():
-            exchange.warn(
-                f"column {name} has no statistics for [data]: {cause}; each site therefore uses its own, which "
-                "prevents an export, unless task.scale or task.shares has the column"
-            )
+        _check_absent(exchange, config, query.columns, found.basis.absent)
         if data.optional and (len(answers.sites) < quorum or analytics.aggregator.refusals):
             exchange.warn(f"the statistics for [data] apply to all sites, but omit some{list_reasons(answers.without)}")
         return found.value, query.columns, answers
@@ -105,6 +102,25 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         list_reasons(answers.without),
     )
     return analytics.write(Moments.kind, result, answers)
+
+
+def _check_absent(exchange: Exchange, config: RunConfig, columns: Sequence[Column], absent: Mapping[str, str]) -> None:
+    """Refuse a numeric input that each site would scale itself, and report the other columns without statistics."""
+    assert config.data
+    for column in columns:
+        name = column.name
+        if name not in absent or name in config.task.get("scale", ()) or name in config.task.get("shares", ()):
+            continue
+        problem = f"column {name} has no statistics for [data]: {absent[name]}"
+        is_input = column.is_input or column is not columns[-1]
+        if config.data.scale == "all" and is_input and column.kind in ("number", "date"):
+            raise RunError(
+                f"{problem}, so a value would mean something else at each site",
+                hint="write its mean and standard deviation in task.scale, or leave the column out",
+                code="no_statistics",
+                key="task.scale",
+            )
+        exchange.warn(f"{problem}; a site imputes any missing values itself, which prevents an export; set task.shares")
 
 
 def _stable_split(task: Mapping[str, Any], agreed: Mapping[str, Any]) -> dict[str, Any]:

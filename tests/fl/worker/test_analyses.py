@@ -88,7 +88,7 @@ class Derived(KaplanMeier):
 POWERS = Powers()
 CURVE = {"time": "age", "event": "ill", "step": 10, "until": 100}
 BUILT_IN = {
-    "glm": {"family": "gaussian", "target": "age", "columns": ["crp"]},
+    "glm": {"family": "gaussian", "target": "age", "columns": ["crp"], "group": ""},
     "cox": {"time": "age", "event": "ill", "columns": ["crp"]},
     "kaplan_meier": CURVE,
     "gbdt": {"target": "ill", "classes": ["no", "yes"], "columns": ["age", "crp"]},
@@ -414,6 +414,6 @@ def test_a_run_is_one_query_with_limited_sums_and_one_entry_in_the_ledger(tmp_pa
 
 
 def test_the_local_minimum_cell_covers_the_groups_of_a_formula(tmp_path):
-    task = registry.create("glm", {"family": "gaussian", "formula": "age ~ I(crp > 9000)"})
+    task = registry.create("glm", {"family": "gaussian", "formula": "age ~ I(crp > 9000)", "group": ""})
     policy, access = "[analyses]\nallow = ['glm']\nmin_cell = 3", DataAccess(approved_selections=True)
     assert "I(crp > 9000) is rarer" in Hospital(tmp_path, policy, access, crp=[9500]).refusal(task, first_step(task))

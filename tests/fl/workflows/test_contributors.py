@@ -269,9 +269,15 @@ def test_the_statistics_of_a_column_need_three_sites_with_values(tmp_path, num_s
 
 def test_a_training_does_not_scale_by_one_sites_column(tmp_path):
     frames = [table(1), table(2).assign(crp=np.nan), table(3).assign(crp=np.nan)]
-    state = training(tmp_path, frames, rounds=1, task=TASK | {"missing": "mean"}, data={"scale": "all"}).run()
-    assert (state.committed_rounds, list(state.measured.agreed["scale"])) == (1, ["age"])
-    assert any(warning.startswith("column crp has no statistics") for warning in state.warnings)
+    task = TASK | {"missing": "mean"}
+    with pytest.raises(RunError, match="column crp has no statistics") as caught:
+        training(tmp_path / "own", frames, rounds=1, task=task, data={"scale": "all"}).run()
+    assert caught.value.key == "task.scale"
+    task |= {"scale": {"crp": [5.0, 2.0]}}
+    state = training(tmp_path / "written", frames, rounds=1, task=task, data={"scale": "all"}).run()
+    scale = state.measured.agreed["scale"]
+    assert (state.committed_rounds, sorted(scale), scale["crp"]) == (1, ["age", "crp"], [5, 2])
+    assert "no statistics" not in str(state.warnings)
 
 
 LINEAR = {"name": "glm", "family": "gaussian", "target": "age", "columns": ["crp"]}
@@ -311,7 +317,7 @@ def test_a_study_leaves_out_the_parts_and_all_levels_of_the_subgroups_that_one_s
         LINEAR | {"id": "everyone", "treatment": "crp", "subgroups": ["ward", "ill"]},
         LINEAR | {"id": "ward_b", "filter": ['ward == "b"']},
     ]
-    task = {"name": "study", "categories": {"ward": ["a", "b"]}, "yes_no": ["ill"], "analyses": analyses}
+    task = {"name": "study", "categories": {"ward": ["a", "b"]}, "yes_no": ["ill"], "group": "", "analyses": analyses}
     frames = with_wards(*"baa")
     result = result_of(querying(tmp_path, frames, task=task, analysis={}))
     (part,) = result["parts"]
