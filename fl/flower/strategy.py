@@ -48,6 +48,7 @@ _CLIENT_SIDE_CLIPPING = (
     flower_strategies.DifferentialPrivacyClientSideFixedClipping,
     flower_strategies.DifferentialPrivacyClientSideAdaptiveClipping,
 )
+_NOT_SENT = "configure_train {}; this does not reach the sites"
 _CONFIG = "train_config:"
 """Prefix of the saved keys of the ``train_config``, which a strategy may change from round to round."""
 
@@ -105,7 +106,10 @@ class FlowerAggregator:
     def try_rounds(self, *, config: RunConfig | None = None) -> None:
         """Call ``configure_train`` for a placeholder model, after which this object cannot be used for a run.
 
-        Prints a warning about anything that would not reach the sites, in the rounds of ``config`` if it is given.
+        Reports anything that would not reach the sites, in the rounds of ``config`` if it is given.
+
+        Raises:
+            ConfigError: If the sites would train differently than the strategy asks.
         """
         self._training = config.training if config else self._training
         rounds = min(config.run.rounds, TRIAL_ROUNDS) if config else TRIAL_ROUNDS
@@ -114,6 +118,8 @@ class FlowerAggregator:
         try:
             for number in range(1, rounds + 1):
                 self._configure(ArrayRecord([np.zeros(1, np.float32)]), 2, number)
+        except ConfigError as err:
+            raise ConfigError(f"round {number}: {type(self.strategy).__name__}: {err.message}", hint=err.hint) from err
         except Exception:  # it needs the real model or aggregation; each round is checked again
             return
         finally:
@@ -139,7 +145,7 @@ class FlowerAggregator:
         with self._failing_the_run(round), self._secret_noise():
             if self._configured_round != round:
                 _restore_vectors(self.strategy, layout, state)
-                self._configure(records.encode_arrays(layout.split(model_P)), len(updates), round)
+                self._configure(records.encode_arrays(layout.split(model_P)), len(updates), round, is_sent=True)
             arrays, _ = self.strategy.aggregate_train(round, replies)
         if arrays is None:
             raise RunError(
@@ -163,17 +169,24 @@ class FlowerAggregator:
         self._save_values(round)
         yield AggregatedBlock(0, next_P, _state_vectors(self.strategy, layout))
 
-    def _configure(self, model: ArrayRecord, nodes: int, number: int) -> None:
+    def _configure(self, model: ArrayRecord, nodes: int, number: int, *, is_sent: bool = False) -> None:
         """Call ``configure_train`` as Flower's loop does, with the same ``train_config`` in every round."""
         grid = cast(Grid, _StubGrid(max(nodes, self.minimum_updates())))
         sent = ArrayRecord(dict(model))  # a strategy may empty its record
         messages = list(self.strategy.configure_train(number, sent, self._train_config(), grid))
-        self._overrides = strategy_config.overrides_in(messages, model, self._training, warn=self._warn)
+        refuse = self._warn if is_sent else self._refuse
+        self._overrides = strategy_config.overrides_in(messages, model, self._training, warn=self._warn, refuse=refuse)
         self._configured_round = number
 
-    def _warn(self, text: str) -> None:
+    def _refuse(self, what: str, hint: str) -> None:
+        """Raise ``ConfigError``, unless the run has trained so already: it then continues as it began."""
+        text = _NOT_SENT.format(what)
+        if self._journal is None or not any(text in warning for warning in self._journal.state.warnings):
+            raise ConfigError(text, hint=hint)
+
+    def _warn(self, what: str, hint: str) -> None:
         """Print and journal a warning, once."""
-        warning = f"strategy {type(self.strategy).__name__}: {text}"
+        warning = f"strategy {type(self.strategy).__name__}: {_NOT_SENT.format(what)}: {hint}"
         if warning in self._warnings or len(self._warnings) >= _MAX_WARNINGS:
             return
         self._warnings.add(warning)

@@ -30,6 +30,9 @@ SERVER_ROUND = "server-round"
 """Flower's strategies always set this key. Every request has its round anyway."""
 _USE_AN_APP = "run the strategy in a Flower app, whose ClientApp can read it"
 
+Report = Callable[[str, str], None]
+"""Receives what ``configure_train`` does, in the same words in every round, and a hint."""
+
 
 def initial_config(training: TrainingConfig) -> ConfigRecord:
     """Return the ``train_config`` for a strategy: the run's settings, so that it can read and scale them."""
@@ -42,30 +45,22 @@ def overrides_in(
     model: ArrayRecord,
     training: TrainingConfig,
     *,
-    warn: Callable[[str], None] | None = None,
+    warn: Report,
+    refuse: Report,
 ) -> dict[str, Any]:
     """Return the keys of ``[training]`` that a strategy's messages change, to one valid value for all sites.
 
-    Anything else is discarded, and ``warn`` is called with a text that is the same in every round.
-
-    Raises:
-        ConfigError: Without ``warn``, if the messages contain anything that would not reach the task.
+    Anything else is left out. It is passed to ``refuse`` if the sites would then train differently than the strategy
+    asks, and otherwise to ``warn``.
     """
-
-    def discard(what: str, hint: str) -> None:
-        text = f"configure_train {what}; this does not reach the sites"
-        if warn is None:
-            raise ConfigError(text, hint=hint)
-        warn(f"{text}: {hint}")
-
-    found = [_changes(message, model, training, discard) for message in messages]
+    found = [_changes(message, model, training, warn, refuse) for message in messages]
     overrides: dict[str, Any] = {}
     for name in dict.fromkeys(name for changes in found for name in changes):
-        values, fallback = found[0].get(name, []), f"they use the run file's training.{name}"
+        values = found[0].get(name, [])
         if any(changes.get(name) != values for changes in found):
-            discard(f"sends each site another configuration of {name}", fallback)
+            refuse(f"sends each site another configuration of {name}", _USE_AN_APP)
         elif len(values) > 1:
-            discard(f"sets training.{name} to two values, under two names", fallback)
+            refuse(f"sets training.{name} to two values, under two names", "set only one of them")
         else:
             overrides[name] = values[0]
     if _is_valid(overrides, training):  # some values are valid only together
@@ -75,7 +70,7 @@ def overrides_in(
         if _is_valid({**valid, name: value}, training):
             valid[name] = value
         else:
-            discard(f"sets training.{name} to an invalid value", "in such a round, they use the run file's value")
+            refuse(f"sets training.{name} to an invalid value", "keep it within that key's range in every round")
     return valid
 
 
@@ -93,20 +88,21 @@ def _is_valid(overrides: Mapping[str, Any], training: TrainingConfig) -> bool:
 
 
 def _changes(
-    message: Message, model: ArrayRecord, training: TrainingConfig, discard: Callable[[str, str], None]
+    message: Message, model: ArrayRecord, training: TrainingConfig, warn: Report, refuse: Report
 ) -> dict[str, list[Any]]:
     """Return the new values that a message has for each key of ``[training]``, under any of its names."""
     content = message.content
     own = next((key for key, arrays in content.array_records.items() if _is_same(arrays, model)), None)
     for key in (*content.array_records, *content.metric_records):
         if key != own:
-            discard(f"sends records other than the model and a ConfigRecord ({key[:80]!r})", _USE_AN_APP)
+            report = refuse if key in content.array_records else warn
+            report(f"sends records other than the model and a ConfigRecord ({key[:80]!r})", _USE_AN_APP)
     changes: dict[str, list[Any]] = {}
     for record in content.config_records.values():
         for key, value in record.items():
             name = KEYS.get(key.replace("-", "_"))
             if name is None and key != SERVER_ROUND:
-                discard(f"sets {key[:80]!r}, which no task receives", _USE_AN_APP)
+                warn(f"sets {key[:80]!r}, which no task receives", _USE_AN_APP)
             if name and value != getattr(training, name) and value not in changes.setdefault(name, []):
                 changes[name].append(value)
     return changes

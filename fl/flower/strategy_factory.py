@@ -44,7 +44,7 @@ def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None)
 
 
 def preview_warnings(config: RunConfig, search_path: Path | None) -> None:
-    """Print what a Flower strategy would send in vain, for the commands that check a run file without running it."""
+    """Report what a Flower strategy would send in vain, for the commands that check a run file without running it."""
     if try_rounds := getattr(create_aggregator(config.strategy, search_path), "try_rounds", None):
         try_rounds(config=config)
 

@@ -10,8 +10,8 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 
 from fl import cli
 from fl.arrays import ArrayFile
-from fl.errors import ConfigError
-from fl.flower.strategy_factory import create_aggregator
+from fl.errors import ConfigError, RunError
+from fl.flower.strategy_factory import create_aggregator, preview_warnings
 from fl.journal import events, spool
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state
@@ -140,13 +140,8 @@ def test_the_configuration_reaches_the_sites_also_after_a_resume(tmp_path, custo
     [
         ('config["ditto"] = 0.1', "sets 'ditto', which no task receives"),
         ('if server_round == 2:\n    config["ditto"] = 0.1', "sets 'ditto'"),
-        ('config["lr"] = config["learning_rate"] = 0.0', "training.learning_rate"),
-        ('config["lr"], config["learning_rate"] = 0.1, 0.2', "two values"),
-        ("arrays = ArrayRecord([2 + arrays.to_numpy_ndarrays()[0]])", "records other than the model"),
         ('config["salt"], config["ids"], config["best"] = b"x", [b"y"], float("inf")', "sets 'salt'"),
-        ('config["optimizer"] = "lion"', "training.optimiser to an invalid value"),
         (TO_EACH.format('"extra": MetricRecord({"n": 1})'), "records other than the model"),
-        (TO_EACH.format('"config": ConfigRecord({"lr": 0.3 / node})'), "each site another configuration"),
     ],
 )
 def test_what_no_task_would_receive_is_discarded_with_one_warning(tmp_path, custom, capsys, lines, message):
@@ -156,8 +151,39 @@ def test_what_no_task_would_receive_is_discarded_with_one_warning(tmp_path, cust
     assert capsys.readouterr().err.count(f"warning: {warning}") == 1
 
 
+@pytest.mark.parametrize(
+    ("lines", "message"),
+    [
+        ('config["lr"] = config["learning_rate"] = 0.0', "training.learning_rate"),
+        ('config["lr"], config["learning_rate"] = 0.1, 0.2', "two values"),
+        ("arrays = ArrayRecord([2 + arrays.to_numpy_ndarrays()[0]])", "records other than the model"),
+        ('config["optimizer"] = "lion"', "training.optimiser to an invalid value"),
+        (TO_EACH.format('"config": ConfigRecord({"lr": 0.3 / node})'), "each site another configuration"),
+        (TO_EACH.format('"control": ArrayRecord(arrays.to_numpy_ndarrays()[:1] * 2)'), "'control'"),
+    ],
+)
+def test_a_strategy_is_refused_if_the_sites_would_train_differently(tmp_path, custom, lines, message):
+    config = run_config(3, strategy=custom(lines))
+    with pytest.raises(ConfigError, match=message):
+        preview_warnings(config, tmp_path)
+    with pytest.raises(RunError, match=f"round 1: .*{message}"):
+        run(tmp_path / "run", config)
+    assert not load_state(tmp_path / "run").round(1).landed
+
+
+def test_a_run_that_has_trained_without_a_setting_continues_so(tmp_path, custom):
+    config = run_config(2, strategy=custom('config["optimizer"] = "lion"'))
+    warning = (
+        "strategy Custom: configure_train sets training.optimiser to an invalid value; this does not reach the sites: "
+        "in such a round, they use the run file's value"
+    )
+    with Journal.create(tmp_path / "run", config.to_dict()) as journal:
+        journal.append(events.DataChecked(warnings=(warning,)))
+    assert run(tmp_path / "run", config) == {1: {}, 2: {}}
+
+
 def test_a_valid_setting_reaches_the_sites_next_to_a_discarded_one(tmp_path, custom):
-    config = run_config(1, strategy=custom('config["ditto"], config["lr"], config["epochs"] = 0.1, 0.3, -1'))
+    config = run_config(1, strategy=custom('config["ditto"], config["lr"] = 0.1, 0.3'))
     assert run(tmp_path / "run", config) == {1: {"learning_rate": 0.3}}
 
 
