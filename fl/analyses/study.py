@@ -78,6 +78,8 @@ class Study(Analysis):
     def expanded(self) -> dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]]:
         """By name, each part's complete ``[task]`` table, its analysis, and its subgroup if it is one."""
         shared = {key: value for key, value in to_dict(self).items() if key != "analyses" and value}
+        if self.group == "":  # it states that the rows are independent
+            shared["group"] = ""
         found: dict[str, tuple[dict[str, Any], Analysis, Subgroup | None]] = {}
 
         def add(name: str, own: Mapping[str, Any], subgroup: Subgroup | None = None) -> Analysis:

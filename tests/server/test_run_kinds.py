@@ -51,7 +51,7 @@ class Example:
 EXAMPLES = {
     "training": Example(TABULAR, "loss", "loss"),
     "app": Example("", "eval_loss", "eval_loss"),
-    "analysis": Example(f'[task]\nname = "glm"\n{COLUMNS}', "odds ratio", "(Intercept)"),
+    "analysis": Example(f'[task]\nname = "glm"\ngroup = ""\n{COLUMNS}', "odds ratio", "(Intercept)"),
     "evaluation": Example(f'{TABULAR}[measure]\nquestion = "evaluation"\n{MODELS}', "worst site", "accuracy"),
     "vote": Example(f'{TABULAR}[measure]\nquestion = "vote"\n{MODELS}', "of 3 vote yes", "yes_votes"),
     "statistics": Example(f'{TABULAR}[measure]\nquestion = "statistics"', "deviation", "mean_age"),

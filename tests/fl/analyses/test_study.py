@@ -104,7 +104,7 @@ def test_a_change_to_the_rows_of_a_finished_analysis_fails_the_study(tmp_path, d
 
 def test_a_masked_study_that_is_killed_resumes_with_the_same_result(tmp_path):
     first = LINEAR | {"target": "crp"}
-    task = study(first, first | {"id": "robust", "robust": True, "filter": "age > 30"})
+    task = study(first, first | {"id": "robust", "robust": True, "filter": "age > 30"}) | {"group": ""}
     whole, killed = (fits.Study(tmp_path / name, secure=True, task=task) for name in ("whole", "killed"))
     whole.serve()
     last = whole.result()["sums"]

@@ -26,10 +26,10 @@ from tests.support import analysis_results, browser, control_planes
 from tests.support.html_page import Page
 from tests.support.rounds.fits import Study
 
-GLM = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age", "crp"]}
+GLM = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age", "crp"], "group": ""}
 TASKS = {
     "logistic": GLM,
-    "curves": {"name": "kaplan_meier", "time": "age", "event": "urgent", "step": 5, "until": 90},
+    "curves": {"name": "kaplan_meier", "time": "age", "event": "urgent", "step": 5, "until": 90, "group": ""},
     "separated": GLM | {"columns": ["age", "leak"]},
 }
 

@@ -11,7 +11,7 @@ from fl.report.analysis import AnalysisResult
 from simulations.outcome import SimulatedRun
 from tests.support.rounds.hospitals import write_tables
 
-TASK = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age"]}
+TASK = {"name": "glm", "target": "urgent", "classes": ["no", "yes"], "columns": ["age"], "group": ""}
 
 
 @pytest.fixture(scope="module")
