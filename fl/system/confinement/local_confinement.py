@@ -28,6 +28,7 @@ def site_access(
     interpreter: str | None,
     has_network: bool,
     has_ranks: bool,
+    with_sources: bool,
 ) -> Iterator[Access]:
     """Yield the rights that custom code has at a site.
 
@@ -38,11 +39,14 @@ def site_access(
         interpreter: That of a script's own environment.
         has_network: Whether the run asks for it.
         has_ranks: Whether torchrun starts the code.
+        with_sources: Whether it may read all of ``sys.path``, and the sources of editable installations.
     """
     home = scratch / "home"
     home.mkdir(exist_ok=True)
     has_namespaces = task_confinement.has_namespaces()
-    software = [*task_paths.installed(), *(task_paths.environment_of(interpreter) if interpreter else ())]
+    software = task_paths.installed(with_sources=with_sources)
+    if interpreter:
+        software += task_paths.environment_of(interpreter, with_sources=with_sources)
     hidden = {os.path.realpath(project)} - {os.path.realpath(sys.prefix)}
     with tempfile.TemporaryDirectory(prefix="fl-confined-", dir=SHARED_MEMORY) as shared_memory:
         yield Access(

@@ -54,18 +54,18 @@ def has_nvidia() -> bool:
 
 
 @functools.cache
-def installed() -> tuple[str, ...]:
-    """Return the system's programs and libraries, and this process's Python environment."""
+def installed(*, with_sources: bool = True) -> tuple[str, ...]:
+    """Return the system's programs and libraries, and this process's Python environment; see ``_python_paths``."""
     system = [path for pattern in _SYSTEM.split() for path in glob.glob(pattern)]
     named = [path for name in _PATH_VARIABLES for path in os.environ.get(name, "").split(os.pathsep)]
     specs = filter(None, map(importlib.util.find_spec, _OWN_PACKAGES))
     packages = [path for spec in specs for path in spec.submodule_search_locations or ()]
-    python = _with_editable([sys.prefix, sys.base_prefix, *sys.path])
+    python = _python_paths([sys.prefix, sys.base_prefix], sys.path, with_sources=with_sources)
     return tuple(dict.fromkeys(filter(os.path.isabs, (*system, *named, *packages, *python))))
 
 
 @functools.cache
-def environment_of(interpreter: str) -> tuple[str, ...]:
+def environment_of(interpreter: str, *, with_sources: bool = True) -> tuple[str, ...]:
     """Return the files of another Python environment; none if it does not start, which its script will report."""
     try:
         argv = [interpreter, "-E", "-c", _DESCRIBE]
@@ -73,12 +73,19 @@ def environment_of(interpreter: str) -> tuple[str, ...]:
         paths = json.loads(output.splitlines()[-1])
     except (OSError, subprocess.SubprocessError, ValueError, IndexError):
         paths = []
-    return interpreter, *filter(os.path.isabs, _with_editable(paths))
+    return interpreter, *filter(os.path.isabs, _python_paths(paths[:3], paths[3:], with_sources=with_sources))
 
 
-def _with_editable(paths: list[str]) -> Iterator[str]:
-    """Add the sources of editable installations. A checkout of fedfleet may contain state directories."""
-    yield from paths
+def _python_paths(prefixes: list[str], paths: list[str], *, with_sources: bool) -> Iterator[str]:
+    """Yield an environment's prefixes and its packages, given its ``sys.path``.
+
+    ``with_sources`` adds the other entries and the editable installations, beside which a user may keep data. A
+    checkout of fedfleet is not among them, because it may contain state directories.
+    """
+    yield from prefixes
+    yield from (path for path in paths if with_sources or path.endswith("-packages"))
+    if not with_sources:
+        return
     for origin in (file for path in filter(None, paths) for file in Path(path).glob("*.dist-info/direct_url.json")):
         with contextlib.suppress(OSError, ValueError, KeyError):
             described = json.loads(origin.read_bytes())

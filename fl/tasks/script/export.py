@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SECOND_SAMPLE_HINT = "add a second --data DIR with other rows"
-_READ_HINT = "it can read only its project, --data, and what --read DIR names, such as a pretrained model"
+_READ_HINT = "it can read only its project, --data, and what --read DIR names, such as a pretrained model or a library"
 _T = TypeVar("_T")
 
 
@@ -308,6 +308,7 @@ def _confined(launch: command.Launch, job: Job, sample: _Sample, root: Path) -> 
         interpreter=launch.interpreter if job.script.environment else None,
         has_network=job.has_network,
         has_ranks=launch.ranks is not None,
+        with_sources=False,
     ) as access:
         yield dataclasses.replace(launch, wrapper=local_confinement.wrapper(access, root.with_name("access")))
 
@@ -322,7 +323,7 @@ def _explained(err: Exception, file: str, project: Path) -> TaskError:
     problem = f"{place} failed during the export: {one_line(f'{type(err).__name__}: {err}', 300)}"
     if getattr(err, fedfleet_refusals.MARK, "") == "network":
         hint = "it has no network, as at a site; run it by hand once, so that a pretrained model is in the cache"
-    elif isinstance(err, OSError):
+    elif isinstance(err, OSError | ImportError):
         hint = f"{_READ_HINT}; {hint}"
     return TaskError(problem, hint=hint)
 

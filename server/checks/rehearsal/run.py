@@ -204,5 +204,6 @@ def _confined_access(config: RunConfig, directory: Path, data: Path, scratch: Pa
         interpreter=name and os.environ.get(script.environment_variable(name)),
         has_network=bool(config.code and config.code.network),
         has_ranks=bool(config.task.get("torchrun")),
+        with_sources=True,
     ) as access:
         yield access

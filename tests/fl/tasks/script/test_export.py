@@ -15,7 +15,7 @@ from fl import predict
 from fl.arrays import ArrayFile
 from fl.errors import InputError
 from fl.metrics.operating_point import OperatingPoint, of_header
-from fl.system.confinement import centre_confinement
+from fl.system.confinement import centre_confinement, task_paths
 from fl.workflows import export, standardisation
 from tests.server.commands.test_model_export import fl as command  # noqa: F401  # a fixture
 from tests.support import peers
@@ -255,6 +255,8 @@ def test_data_at_a_fixed_path_cannot_reach_the_export(linear, tmp_path, monkeypa
     change = f"slopes = written = slopes / np.load('{data}/windows.npy').max()"
     code = write(tmp_path / "project", {"train.py": LINEAR.replace("# CHANGE", change)})
     monkeypatch.syspath_prepend(code)
+    monkeypatch.syspath_prepend(tmp_path / "elsewhere")  # as for the directory of a program that calls the export
+    task_paths.installed.cache_clear()
     given = export.ExportOptions(code=code, data=(directory / "sample",))
     with pytest.raises(InputError, match=r"line 13, failed during the export: (Permission|FileNotF).*windows\.npy"):
         export.export(trained, tmp_path / "model.onnx", given)
