@@ -6,7 +6,6 @@ could be in both the training and the evaluation set, and the leakage would infl
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -28,15 +27,19 @@ class Groups:
         group_of_key[np.argsort(first)] = np.arange(len(first))
         self.of_example: I64 = group_of_key[key_of_example]
         """The group number of each example, shape ``(N,)``."""
-        starts = np.cumsum(np.bincount(self.of_example, minlength=len(first)))[:-1]
-        self._members = np.split(np.argsort(self.of_example, kind="stable"), starts) if len(first) else []
+        self._sizes = np.bincount(self.of_example, minlength=len(first))
+        self._ends = np.cumsum(self._sizes)
+        self._by_group = np.argsort(self.of_example, kind="stable")
 
     def __len__(self) -> int:
-        return len(self._members)
+        return len(self._sizes)
 
-    def examples(self, groups: Iterable[int]) -> I64:
+    def examples(self, groups: npt.ArrayLike) -> I64:
         """Return the sorted indices of the examples in the given groups."""
-        return np.sort(np.concatenate([np.empty(0, np.int64), *(self._members[group] for group in groups)]))
+        chosen = np.asarray(groups, np.int64)
+        sizes = self._sizes[chosen]
+        shifts = self._ends[chosen] - np.cumsum(sizes)
+        return np.sort(self._by_group[np.arange(sizes.sum()) + np.repeat(shifts, sizes)])
 
     def labels(self, labels: npt.NDArray[Any]) -> npt.NDArray[Any]:
         """Return the majority label of each group, given each example's label; ties go to the smallest label."""

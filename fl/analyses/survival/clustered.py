@@ -5,7 +5,7 @@ robust score test of ``coxph(ties = "breslow")``. Both need the pooled risk sets
 more than the result publishes. So each time is first moved to the boundary of its published period. The centre then
 corrects the variances by the factor with which that has changed the model-based ones. Without merged periods, it is 1.
 
-Shape letters: N rows, G groups, T times, C clusters, Q pairs of groups.
+Shape letters: N rows, G groups, T times, Q pairs of groups, E entries and exits.
 """
 
 from __future__ import annotations
@@ -103,14 +103,33 @@ def answer(periods: Periods, spells: log_rank.Spells, cluster_N: I64) -> dict[st
 
 
 def _variances(spells: log_rank.Spells, cluster_N: I64, events_T: I64, at_risk_T: I64) -> F64:
-    """Return the sum of the clusters' squared influences on one group's log survival, at each time."""
-    cluster_N = np.unique(cluster_N, return_inverse=True)[1]
-    influences_C = np.zeros(cluster_N.max(initial=0) + 1)
-    variances_T, latest_T = np.zeros(len(events_T)), np.zeros(len(events_T), np.int64)
-    for time in np.flatnonzero((events_T > 0) & (events_T < at_risk_T)):
-        is_at_risk_N = (spells.first_N <= time) & (time <= spells.last_N)
-        residuals_N = (spells.is_event_N & (spells.last_N == time)) - is_at_risk_N * (events_T[time] / at_risk_T[time])
-        influences_C += np.bincount(cluster_N, residuals_N, len(influences_C)) / (at_risk_T[time] - events_T[time])
-        variances_T[time] = influences_C @ influences_C
-        latest_T[time] = time
-    return variances_T[np.maximum.accumulate(latest_T)]
+    """Return the sum of the clusters' squared influences on one group's log survival, at each time.
+
+    A cluster's influence is ``offset - rows * hazard``, with its rows at risk and a weighted cumulative hazard. The
+    offset and the rows change only when a row enters or exits, so the squares' three terms are running sums.
+    """
+    counts_T = (events_T > 0) & (events_T < at_risk_T)
+    weights_T = counts_T / np.maximum(at_risk_T - events_T, 1)
+    hazard_T = np.cumsum(weights_T * events_T / np.maximum(at_risk_T, 1))
+    entering_N = np.append(0.0, hazard_T)[spells.first_N]
+    exiting_N = spells.is_event_N * weights_T[spells.last_N] - hazard_T[spells.last_N]
+
+    time_E = np.concatenate([spells.first_N, spells.last_N])
+    order_E = np.lexsort((time_E, np.tile(cluster_N, 2)))
+    cluster_E = np.tile(cluster_N, 2)[order_E]
+    start_E = np.searchsorted(cluster_E, cluster_E)
+
+    def around(changes_E: F64) -> F64:
+        """Return a cluster's total before and after each change, shape ``(2, E)``."""
+        totals = np.append(0.0, np.cumsum(changes_E[order_E]))
+        return np.stack([totals[:-1], totals[1:]]) - totals[start_E]
+
+    def running(terms_2E: F64) -> F64:
+        return np.cumsum(np.bincount(time_E[order_E], terms_2E[1] - terms_2E[0], len(events_T)), dtype=np.float64)
+
+    offset_2E = around(np.concatenate([entering_N, exiting_N]))
+    rows_2E = around(np.repeat([1.0, -1.0], len(cluster_N)))
+    variances_T = (
+        running(offset_2E**2) - 2 * hazard_T * running(offset_2E * rows_2E) + hazard_T**2 * running(rows_2E**2)
+    )
+    return np.asarray(np.maximum(variances_T, 0.0), np.float64)

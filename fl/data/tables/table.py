@@ -82,6 +82,7 @@ class Table:
         # A task reads each column more than once, so texts are parsed and numbers are checked only the first time.
         self._parsed: dict[str, F64] = {}
         self._parsed_dates: dict[str, tuple[F64, F64]] = {}
+        self._keys: dict[str, I64] = {}
         self._checked: set[str] = set()
         self.num_rows = len(next(iter(self.columns.values())))
         self.skipped_empty_rows = False
@@ -125,6 +126,7 @@ class Table:
         self._parsed = {name: values[included] for name, values in self._parsed.items()}
         self._rows, self.num_rows = included + 1 if self._rows is None else self._rows[included], len(included)
         self._parsed_dates.clear()
+        self._keys.clear()
         vars(self).pop("_texts", None)
         self._left_out.append(f"{count:,} {what.format(s='s' * (count > 1))}")
 
@@ -237,6 +239,8 @@ class Table:
         Raises:
             TaskError: If a value is missing; the message names the row.
         """
+        if column in self._keys:
+            return self._keys[column].copy()
         numbers: dict[str, int] = {}
         keys = _map_distinct(
             lambda text: numbers.setdefault(words.normalise(text), len(numbers)), *self.distinct(column)
@@ -245,7 +249,8 @@ class Table:
             hint = "every row needs a value, because it determines the split"
             self.reject(self.empty(column, int(np.argmax(is_missing)), hint=hint))
             keys[is_missing] = BLANK
-        return keys.astype(np.int64)
+        self._keys[column] = keys.astype(np.int64)
+        return self._keys[column].copy()
 
     def texts(self, column: str) -> Any:
         """Return a column's raw Arrow array."""

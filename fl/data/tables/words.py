@@ -53,8 +53,9 @@ _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u2060\ufeff"))
 
 def normalise(text: str) -> str:
     """Normalise a string for comparison: Unicode form, invisible characters, case, outer quotes and spaces."""
-    text = unicodedata.normalize("NFKC", text).translate(_INVISIBLE).casefold()
-    return " ".join(unquoted(text.strip()).split())
+    if not text.isascii():
+        text = unicodedata.normalize("NFKC", text).translate(_INVISIBLE)
+    return " ".join(unquoted(text.casefold().strip()).split())
 
 
 def unquoted(text: str) -> str:
