@@ -37,6 +37,7 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
     session.follow(APPROVALS)
 
 
+@pytest.mark.extended
 @also_installed
 def test_the_console_starts_as_the_page_says(session):
     home = approvals.a_home(session.directory / ".fedfleet/site", pages.fences(APPROVALS, "toml")[0])

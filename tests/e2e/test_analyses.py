@@ -112,6 +112,7 @@ def finish(centre, journal):
     return found
 
 
+@pytest.mark.extended
 def test_a_secure_regression_without_torch_equals_statsmodels_on_the_pooled_rows(centre, pooled, tmp_path):
     import statsmodels.api as sm
 

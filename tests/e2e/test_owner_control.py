@@ -162,6 +162,7 @@ def test_a_data_check_cannot_locate_a_patient_and_the_log_has_its_text(federatio
         assert "row 141" not in text
 
 
+@pytest.mark.extended
 def test_an_owners_reason_reaches_only_the_project_of_the_study(federation):
     federation.policy("version = 3\n[approvals]\nevery_study = true\n", SITES[:1])
     federation.declare("ward")

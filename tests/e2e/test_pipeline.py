@@ -30,6 +30,7 @@ def centre(tmp_path):
     made.end()
 
 
+@pytest.mark.extended
 def test_a_secure_pipeline_catches_up_once_and_promotes_despite_crashes(centre):
     def history():
         with centre.client() as client:

@@ -30,6 +30,7 @@ def federation(tmp_path, capsys, monkeypatch):
     centre.end()
 
 
+@pytest.mark.extended
 def test_runs_wait_for_the_owner_and_the_spent_budget_is_at_least_the_centres(federation):
     centre, fl, backup = federation.centre, federation.fl, federation.centre.folder / "site.backup"
 

@@ -97,6 +97,7 @@ def decide(centre, fl, site, *decision):
     fl("site", "study", decision[0], entry.id, *decision[1:], "--home", centre.folder / site)
 
 
+@pytest.mark.extended
 def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(centre, fl, start, tmp_path):
     set_policies(centre, every="true")
     (tmp_path / "run.toml").write_text(RUN)

@@ -159,9 +159,14 @@ class Story:
         return lambda: url_file.write_text(databases.new_database(self._postgres, template=saved))
 
 
-@pytest.fixture(params=["sqlite", "postgresql"])
-def postgres_or_none(request):
-    return request.getfixturevalue("postgres") if request.param == "postgresql" else None
+@pytest.fixture(params=["sqlite", pytest.param("postgresql", marks=pytest.mark.extended)])
+def store_backend(request):
+    return request.param
+
+
+@pytest.fixture
+def postgres_or_none(request, store_backend):
+    return request.getfixturevalue("postgres") if store_backend == "postgresql" else None
 
 
 @pytest.fixture

@@ -90,6 +90,7 @@ def with_a_new_optimiser_in_each_round():
     return simulate(source).model().weight
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("save", ["torch.save", "SAVE"])
 @pytest.mark.parametrize(
     "settings", [{}, {"engine.mode": "sequential"}, {"engine.mode": "pool", "engine.workers": 2}, {"secagg": {}}]
@@ -167,6 +168,7 @@ def test_a_cached_function_that_reads_the_sites_own_file_is_not_shared():
     assert torch.equal(result.model().weight, simulate(READER.format("pass")).model().weight)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("read", ["open({}).close()", "numpy.loadtxt({})", "os.stat(os.path.abspath({}))"])
 @pytest.mark.parametrize("mode", ["auto", "vectorised"])
 def test_a_file_that_is_not_sent_gets_a_hint_that_works(read, mode):

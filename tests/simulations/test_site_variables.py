@@ -113,6 +113,7 @@ def test_a_cache_that_the_first_site_fills_does_not_reach_the_others(notebook, n
         assert weight(module) == pytest.approx(ROUNDS * MEAN)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "sites"),
     [({"engine.mode": "pool", "engine.workers": 2}, 3), ({"secagg.clip": 16}, 3), ({}, 40)],

@@ -59,6 +59,7 @@ def scenario(tables, **options):
     return fl.Scenario.from_dict({"run": {"rounds": 2}, "task": task, "population": {"sites": 3}, **tables})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["model", "train_data", "evaluation_data", "metrics"])
 @pytest.mark.parametrize("engine", ENGINES, ids=lambda engine: engine["mode"])
 def test_a_site_warning_is_in_the_result_with_every_engine(tmp_path, engine, place):

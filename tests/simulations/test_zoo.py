@@ -82,6 +82,7 @@ def test_the_export_predicts_as_the_reference_model_does(name, plain, tmp_path):
     np.testing.assert_allclose(found, expected.squeeze(-1).detach().numpy(), atol=1e-5)  # one column has no axis
 
 
+@pytest.mark.extended
 def test_a_private_run_trains_or_is_refused_before_it_starts(name, tmp_path):
     private = {
         "secagg": {},

@@ -151,6 +151,7 @@ def assert_complete(federation, twin):
     assert figures(state.evidence) == pytest.approx(figures(twin), abs=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("step", STEPS)
 def test_a_passing_fault_in_any_final_step_changes_no_figure(tmp_path, undisturbed, step, fault):

@@ -135,6 +135,7 @@ def test_every_get_route_and_page_gives_the_same_answer(backends, user):
     assert_same_answers(backends, [*urls_of(OWN["run"]), *sorted(others)], user)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", STATES)
 def test_the_routes_and_pages_of_a_run_give_the_same_answer_in_every_state(backends, state):
     assert send(backends[1], "admin", "GET", f"/runs/{state}").status_code == (404 if state == DELETED else 200)

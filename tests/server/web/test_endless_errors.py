@@ -73,6 +73,7 @@ def test_each_page_stays_small_and_shows_the_failing_site(control_plane, path):
         assert "failed 1000 times since" in answer.text.lower()
 
 
+@pytest.mark.extended
 def test_repeated_failures_are_one_problem(control_plane):
     (problem,) = [one for one in list_problems(control_plane.store, time.time()) if one.kind == "failing"]
     assert (problem.subject, problem.level, problem.count) == ("site-3", "bad", ROUNDS)

@@ -328,7 +328,7 @@ def sequential_results():
     return {}
 
 
-@pytest.mark.parametrize("mode", FAST)
+@pytest.mark.parametrize("mode", [pytest.param(it, marks=pytest.mark.extended) if it == "pool" else it for it in FAST])
 @pytest.mark.parametrize("name", FEATURES)
 def test_an_engine_computes_the_sequential_model_or_refuses(name, mode, load, caplog, sequential_results):
     feature = FEATURES[name]

@@ -229,6 +229,7 @@ def test_the_bound_is_exceeded_while_the_process_holds_more_than_its_limit(monke
     assert sys.platform == "darwin" or not bound.is_exceeded()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings",
     [
@@ -325,6 +326,7 @@ def prepare(data, site):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "change",
     [

@@ -91,7 +91,6 @@ def test_state_and_files_survive_a_resume_and_a_repeated_request_does_not_run_th
     assert {stat.S_IMODE(path.stat().st_mode) for path in (site.home / "app-state").rglob("*")} == {0o600, 0o700}
 
 
-@pytest.mark.extended
 def test_a_reply_names_the_origin_of_the_state_which_changes_only_if_the_state_is_lost(site, tmp_path):
     def stated(*arguments, **question):
         run.deliver(*arguments, **question)

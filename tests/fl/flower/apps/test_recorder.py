@@ -477,6 +477,7 @@ def many_rounds(grid, context):
 APPS = [fedavg, two_strategies, own_loop, asynchronous, queries, strategy_with_queries, server_fn, secure]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("main", APPS)
 def test_a_restart_after_any_event_gives_the_same_journal(tmp_path, main):
     new_grid = legacy_grid if main is server_fn else FunctionGrid

@@ -22,6 +22,7 @@ def test_a_named_thread_counts_unless_it_is_known_to_be_harmless(name, counts):
         assert (name in forks.library_threads()) == counts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("code", "is_deadlocked"),
     [

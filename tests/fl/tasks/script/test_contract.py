@@ -72,7 +72,7 @@ def cases(library, seed):
 
 
 def marks_of(library, index):
-    marks = [] if library != "keras" and not index else [pytest.mark.extended]
+    marks = [] if library == "torch" and not index else [pytest.mark.extended]
     return [*marks, pytest.mark.download] if library == "keras" else marks
 
 

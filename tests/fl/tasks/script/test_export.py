@@ -178,6 +178,7 @@ def test_a_median_of_the_sample_cannot_replace_the_pooled_one(tmp_path):
         export.export(trained, tmp_path / "model.onnx", options(tmp_path))
 
 
+@pytest.mark.extended
 def test_a_window_model_gives_a_tiny_score_and_an_alarm(tmp_path):
     trained = simulate(tmp_path, WINDOWS)
     windows, weights = np.load(tmp_path / "sites/site0/windows.npy"), load_file(trained.path)
@@ -195,6 +196,7 @@ def test_a_window_model_gives_a_tiny_score_and_an_alarm(tmp_path):
     assert (label["data"], score["name"]) == (labels, "score")
 
 
+@pytest.mark.extended
 def test_saturated_probabilities_are_exported_unless_the_threshold_is_among_them(tmp_path):
     source = TABLE.replace('{"logits": logits,', '{"probabilities": lambda raw: torch.sigmoid(logits(raw) - 15),')
     trained = simulate(tmp_path, source)
@@ -211,6 +213,7 @@ def linear(tmp_path_factory):
     return simulate(directory, LINEAR), directory
 
 
+@pytest.mark.extended
 def test_a_graph_that_the_script_writes_has_the_same_bytes_with_any_sample(linear, tmp_path):
     trained, directory = linear
     first = export.export(trained, tmp_path / "a.onnx", options(directory))

@@ -185,6 +185,7 @@ for epoch in rounds({"mean": mean}, examples=len(rows)):
 """
 
 
+@pytest.mark.extended
 def test_ranks_wait_in_a_call_together_and_count_the_sites_rows_once(make_site):
     site = make_site(RANKS.replace("ROWS", "np.roll(rows, rank, 0)"), torchrun=True)
     with rank_processes.allowed(2):
@@ -197,6 +198,7 @@ def test_ranks_wait_in_a_call_together_and_count_the_sites_rows_once(make_site):
     np.testing.assert_allclose(model["mean"], table_of("north").mean(0), rtol=1e-6)
 
 
+@pytest.mark.extended
 def test_ranks_with_different_data_are_refused(make_site):
     site = make_site(RANKS.replace("ROWS", "rows[rank::2]"), torchrun=True)
     give(site, "own")

@@ -159,7 +159,7 @@ def with_restart(site):
     return model["w"]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", [pytest.param("module", marks=pytest.mark.extended), "function"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_takes_the_steps_of_the_script_alone(make_site, case, form):
     site = site_of(make_site, source_of(*CASES[case], form=form))

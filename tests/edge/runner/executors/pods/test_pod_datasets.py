@@ -210,6 +210,7 @@ def test_an_idle_pod_is_reused_only_for_the_same_dataset_and_keeps_no_rows_in_me
         assert data_of(cluster.created[-1]) == [("tables", path, access.dataset)]
 
 
+@pytest.mark.extended
 def test_a_pod_with_a_writable_share_below_its_data_starts_no_task(cluster, run, tables):
     share = tables / "heart/share"
     cluster.host_mounts = [f"mount -t tmpfs none {share}"]

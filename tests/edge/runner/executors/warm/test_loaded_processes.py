@@ -306,6 +306,7 @@ def test_a_changed_dataset_or_a_rejected_study_ends_the_process(make_site, tmp_p
 UNFORKABLE = "LUCK = random.Random()\n"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("seed", "is_constant", "processes"), [("77", True, 1), ("7 * 11", True, 2), ("int(time.time())", False, 2)]
 )
