@@ -133,7 +133,8 @@ def slow_connection(quick: bool) -> Iterator[Row]:
 def thin_round(quick: bool) -> Iterator[Row]:
     """A secure round of 100 MB with thin transfers, with 100 Mbit/s and 30 ms for each site, against NVIDIA FLARE.
 
-    FLARE's rounds are unmasked, at as many sites with the same connections. Its quantisers with 8 and 4 bits need CUDA.
+    FLARE's rounds are unmasked, at as many sites with the same connections. Its quantisers with 8 and 4 bits need CUDA,
+    and ``adaquant`` takes longer than no quantiser.
     Neither system's processes are sampled, because that would compete with them for the cores.
     """
     megabytes = 5 if quick else 100
@@ -142,7 +143,7 @@ def thin_round(quick: bool) -> Iterator[Row]:
         _measure(centre, thin, "thin", megabytes, rounds=2 if quick else 6, counts_cpu=False)
     limit_s = 2 * 2 * megabytes * MB / BITS_PER_S
     yield Row("thin_round", thin.round_s.median, f"s: {thin.round_s}", "–", f"{limit_s:.1f} s", "–", True)
-    for quantisation in ("", "float16", "adaquant"):
+    for quantisation in ("", "float16"):
         flare_s = Sample(_on_flare(megabytes, 3, None, SITES, (RTT_S, BITS_PER_S, quantisation)))
         if not quantisation and flare_s.median < 4 * limit_s:
             raise RuntimeError("FLARE's rounds were faster than the connection, so its sites have bypassed the relays")
