@@ -122,7 +122,7 @@ def _variances(spells: log_rank.Spells, cluster_N: I64, events_T: I64, at_risk_T
     def around(changes_E: F64) -> F64:
         """Return a cluster's total before and after each change, shape ``(2, E)``."""
         totals = np.append(0.0, np.cumsum(changes_E[order_E]))
-        return np.stack([totals[:-1], totals[1:]]) - totals[start_E]
+        return np.asarray([totals[:-1] - totals[start_E], totals[1:] - totals[start_E]], np.float64)
 
     def running(terms_2E: F64) -> F64:
         return np.cumsum(np.bincount(time_E[order_E], terms_2E[1] - terms_2E[0], len(events_T)), dtype=np.float64)
