@@ -108,15 +108,17 @@ def _variances(spells: log_rank.Spells, cluster_N: I64, events_T: I64, at_risk_T
     A cluster's influence is ``offset - rows * hazard``, with its rows at risk and a weighted cumulative hazard. The
     offset and the rows change only when a row enters or exits, so the squares' three terms are running sums.
     """
-    counts_T = (events_T > 0) & (events_T < at_risk_T)
-    weights_T = counts_T / np.maximum(at_risk_T - events_T, 1)
+    is_counted_T = (events_T > 0) & (events_T < at_risk_T)
+    weights_T = is_counted_T / np.maximum(at_risk_T - events_T, 1)
     hazard_T = np.cumsum(weights_T * events_T / np.maximum(at_risk_T, 1))
     entering_N = np.append(0.0, hazard_T)[spells.first_N]
     exiting_N = spells.is_event_N * weights_T[spells.last_N] - hazard_T[spells.last_N]
 
     time_E = np.concatenate([spells.first_N, spells.last_N])
-    order_E = np.lexsort((time_E, np.tile(cluster_N, 2)))
-    cluster_E = np.tile(cluster_N, 2)[order_E]
+    cluster_E = np.tile(cluster_N, 2)
+    order_E = np.lexsort((time_E, cluster_E))
+    time_E = time_E[order_E]
+    cluster_E = cluster_E[order_E]
     start_E = np.searchsorted(cluster_E, cluster_E)
 
     def around(changes_E: F64) -> F64:
@@ -125,7 +127,7 @@ def _variances(spells: log_rank.Spells, cluster_N: I64, events_T: I64, at_risk_T
         return np.asarray([totals[:-1] - totals[start_E], totals[1:] - totals[start_E]], np.float64)
 
     def running(terms_2E: F64) -> F64:
-        return np.cumsum(np.bincount(time_E[order_E], terms_2E[1] - terms_2E[0], len(events_T)), dtype=np.float64)
+        return np.cumsum(np.bincount(time_E, terms_2E[1] - terms_2E[0], len(events_T)), dtype=np.float64)
 
     offset_2E = around(np.concatenate([entering_N, exiting_N]))
     rows_2E = around(np.repeat([1.0, -1.0], len(cluster_N)))
