@@ -47,7 +47,10 @@ def site_access(
     software = task_paths.installed(with_sources=with_sources)
     if interpreter:
         software += task_paths.environment_of(interpreter, with_sources=with_sources)
-    hidden = {os.path.realpath(project)} - {os.path.realpath(sys.prefix)}
+    hidden = {os.path.realpath(project)}
+    if not with_sources:
+        hidden |= {os.getcwd(), "/usr/src"}  # a container's working directory is often below /usr
+    hidden -= {os.path.realpath(sys.prefix), os.path.realpath(sys.base_prefix)}
     with tempfile.TemporaryDirectory(prefix="fl-confined-", dir=SHARED_MEMORY) as shared_memory:
         yield Access(
             readable=(*task_paths.without(software, hidden), *map(str, readable), *task_paths.lend_weights(home)),

@@ -15,7 +15,7 @@ from fl import predict
 from fl.arrays import ArrayFile
 from fl.errors import InputError
 from fl.metrics.operating_point import OperatingPoint, of_header
-from fl.system.confinement import centre_confinement, task_paths
+from fl.system.confinement import centre_confinement, local_confinement, task_paths
 from fl.workflows import export, standardisation
 from tests.server.commands.test_model_export import fl as command  # noqa: F401  # a fixture
 from tests.support import peers
@@ -264,6 +264,14 @@ def test_data_at_a_fixed_path_cannot_reach_the_export(linear, tmp_path, monkeypa
     with pytest.raises(InputError, match=r"line 13, failed during the export: (Permission|FileNotF).*windows\.npy"):
         export.export(trained, tmp_path / "model.onnx", given)
     assert not (tmp_path / "model.onnx").exists()
+
+
+def test_a_working_directory_among_the_systems_files_cannot_be_read(tmp_path, monkeypatch):
+    monkeypatch.chdir("/usr/share")
+    rights = {"interpreter": None, "has_network": False, "has_ranks": False, "with_sources": False}
+    with local_confinement.site_access(tmp_path / "project", tmp_path, [], **rights) as access:
+        assert "/usr/lib" in access.readable
+        assert not {"/usr", "/usr/src", "/usr/share"} & set(access.readable)
 
 
 def test_a_directory_that_the_user_names_can_be_read(linear, command, tmp_path):
