@@ -6,7 +6,7 @@ The names in ``__all__`` are the public API (docs/reference/python-api.md). Each
 
 from fl.system import user_packages  # noqa: F401  # records sys.path
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 # Keep __init__.pyi, which type checkers read, in step with this table.
 _EXPORTS = {

@@ -46,6 +46,6 @@ def test_a_mention_is_found(text):
     assert mentions(text)
 
 
-@pytest.mark.parametrize("text", [f'version = "{fl.__version__}"', "fl-site:0.5.0", "127.0.0.0/8", "an older kernel"])
+@pytest.mark.parametrize("text", [f'version = "{fl.__version__}"', "fl-site:0.6.0", "127.0.0.0/8", "an older kernel"])
 def test_other_texts_are_no_mentions(text):
     assert not mentions(text)

@@ -80,7 +80,7 @@ class ImageSource:
         if not name or "/" in tag or tag == "latest" or "@" in self.reference:
             raise ConfigError(
                 f"images.reference is {self.reference!r}, must have a tag other than latest",
-                hint="registry.example.org/fl-site:0.5.0",
+                hint="registry.example.org/fl-site:0.6.0",
             )
         if self.archive is None and not re.fullmatch(_PULLABLE, self.reference):
             raise ConfigError(

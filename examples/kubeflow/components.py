@@ -8,7 +8,7 @@ import os
 
 from kfp import dsl
 
-IMAGE = os.environ.get("FEDFLEET_IMAGE", "localhost/fl-kubeflow:0.5.0")
+IMAGE = os.environ.get("FEDFLEET_IMAGE", "localhost/fl-kubeflow:0.6.0")
 """An image with ``fl``, torch and kfp; see ``Containerfile``."""
 
 

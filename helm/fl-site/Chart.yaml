@@ -2,8 +2,8 @@ apiVersion: v2
 name: fl-site
 description: A site of a fedfleet federation - the link to the centre, Flower's SuperNode, the runner of tasks in pods
 type: application
-version: 0.5.0
-appVersion: 0.5.0
+version: 0.6.0
+appVersion: 0.6.0
 kubeVersion: ">=1.20.0-0"
 keywords: [federated learning, Flower, edge, GPU]
 annotations:

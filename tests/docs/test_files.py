@@ -55,7 +55,7 @@ def fleet_file(table):
     least = {
         "fleet": {"name": "hospitals"},
         "gateway": {"addresses": ["fl.example.org:443"]},
-        "release": {"version": "0.5.0", "bundle": "bundle"},
+        "release": {"version": "0.6.0", "bundle": "bundle"},
         "sites": [{"id": "berlin", "host": "192.0.2.10"}],
     }
     Fleet.from_dict(least | table)

@@ -283,7 +283,7 @@ def test_every_option_of_the_site_is_rendered():
         30,
     )
     assert pods.mounts["data-scans"] == "/data/scans"
-    assert pods.image == "registry.example.org/fl-site-cuda:0.5.0"
+    assert pods.image == "registry.example.org/fl-site-cuda:0.6.0"
 
 
 @pytest.mark.parametrize(
@@ -494,7 +494,7 @@ def test_the_chart_accepts_the_values_that_the_fleet_generates(tmp_path):
     site = Site(id="clinic-9", host="clinic-9.example", gpu=GpuConfig(count=1), data=data)
     digest = f"sha256:{'d' * 64}"
     images = [
-        Image(reference=f"localhost/{name}:0.5.0", digest=digest, media_type="x", size_bytes=1, value=value, blobs=())
+        Image(reference=f"localhost/{name}:0.6.0", digest=digest, media_type="x", size_bytes=1, value=value, blobs=())
         for name, value in (("fl-site", "image"), ("fl-site-torch", "tasks.image"))
     ]
     values = tmp_path / "values.yaml"

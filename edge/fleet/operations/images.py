@@ -24,7 +24,7 @@ def imported(ctr: str, reference: str, digest: str, media_type: str, size_bytes:
 
     Args:
         ctr: containerd's command line (``edge.fleet.distros``).
-        reference: Full name, ``registry.example.org/fl-site:0.5.0``.
+        reference: Full name, ``registry.example.org/fl-site:0.6.0``.
         digest: ``sha256:…`` of its manifest or index.
         media_type: Media type of the manifest or index.
         size_bytes: Size of the manifest or index.

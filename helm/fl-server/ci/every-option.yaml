@@ -2,7 +2,7 @@
 nameOverride: centre
 fullnameOverride: fl
 labels: {team: research}
-image: {repository: registry.example.org/fl-server, tag: 0.5.0, digest: "sha256:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb", pullPolicy: Always}
+image: {repository: registry.example.org/fl-server, tag: 0.6.0, digest: "sha256:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb", pullPolicy: Always}
 imagePullSecrets: [registry]
 addresses: ["fl.example.org:443", "[2001:db8::1]:443"]
 enrolment: {approval: automatic, tokenHours: 1.5, certificateDays: 3}

@@ -2,7 +2,7 @@
 nameOverride: site
 fullnameOverride: clinic
 labels: {team: radiology}
-image: {repository: registry.example.org/fl-site, tag: 0.5.0, digest: "sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", pullPolicy: Always}
+image: {repository: registry.example.org/fl-site, tag: 0.6.0, digest: "sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", pullPolicy: Always}
 imagePullSecrets: [registry]
 site: {id: clinic-7, publicSeeds: true, workMiB: 256, temporaryMiB: 512, codePaths: [/opt/tools], codeVariables: [LAB_*], environments: {py310: /opt/py310/bin/python}, dataDir: /data/scans/train, partitionId: 1, numPartitions: 3, nodeConfig: {dataset-path: /data/scans, size: 32, rate: 0.5, is-large: true}, rename: {crp: c_reactive, glucose: {column: glu, factor: 18.02}, age: {factor: 12}}, valueMap: {sex: {male: M, female: [F, 2]}}, missingValues: {age: [-999]}, header: [age, sex, c_reactive, glu], encoding: cp1250, totalsRow: skip, threads: 4, taskSeconds: 3600, taskMemoryMiB: 2048, warmApps: 1, outboxMiB: 1024, appStateMiB: 512, longestBackoffSeconds: 60, standbyAfterSeconds: 900, listen: "[::]"}
 gateway:
@@ -15,7 +15,7 @@ policy: {existingConfigMap: clinic-policy, publicKey: "00112233445566778899aabbc
 runner: {mode: pod, allowWithoutRbac: true}
 tasks:
   namespace: {name: clinic-tasks, create: true}
-  image: {repository: registry.example.org/fl-site-cuda, tag: 0.5.0, digest: "", pullPolicy: Never}
+  image: {repository: registry.example.org/fl-site-cuda, tag: 0.6.0, digest: "", pullPolicy: Never}
   imagePullSecrets: [registry]
   appImages: {acme/segmentation: "registry.example.org/segmentation:1.4"}
   prePull: true

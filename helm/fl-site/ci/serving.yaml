@@ -6,7 +6,7 @@ policy:
   serving: {models: [production, sepsis/triage], keys: ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], shareMetrics: true}
 serving:
   enabled: true
-  image: {repository: registry.example.org/fl-serving, tag: 0.5.0, digest: "sha256:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb", pullPolicy: Never}
+  image: {repository: registry.example.org/fl-serving, tag: 0.6.0, digest: "sha256:bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb", pullPolicy: Never}
   clients: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: ward}}}, {ipBlock: {cidr: 198.51.100.0/24}}]
   auth: {existingSecret: inference, key: bearer}
   tls: {existingSecret: inference-tls}

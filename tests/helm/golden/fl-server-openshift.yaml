@@ -10,9 +10,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -30,9 +30,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -82,9 +82,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -124,9 +124,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: backup
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -156,9 +156,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   maxUnavailable: 1
   selector:
@@ -177,9 +177,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: fl-server/templates/configmap.yaml
@@ -192,9 +192,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 data:
   server.toml: |
     addresses = ["fl.example.org:8443"]
@@ -221,9 +221,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: backup
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -244,9 +244,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -267,9 +267,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   type: ClusterIP
   selector:
@@ -293,9 +293,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
     fedfleet.dev/job: fedfleet
 spec:
   type: ClusterIP
@@ -325,9 +325,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -345,11 +345,11 @@ spec:
         app.kubernetes.io/name: fl-server
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: server
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-server-0.5.0
+        helm.sh/chart: fl-server-0.6.0
       annotations:
-        checksum/config: be2da343263e2ae043ce905fa6396670f51ef3594fc45821a6e6c5d973480915
+        checksum/config: e5b4afe168a9c1a595b282b49f48ec14fcbec4680c22556f1edd1b2c95aecdc5
     spec:
       serviceAccountName: fl-fl-server
       automountServiceAccountToken: false
@@ -365,7 +365,7 @@ spec:
       initContainers:
         # Creates or restores the state directory on first start, and writes the configuration on every start.
         - name: prepare
-          image: localhost/fl-server:0.5.0
+          image: localhost/fl-server:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - fl
@@ -408,7 +408,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: server
-          image: localhost/fl-server:0.5.0
+          image: localhost/fl-server:0.6.0
           imagePullPolicy: IfNotPresent
           command: [fl, server, up, --home, /var/lib/fedfleet/server]
           env:
@@ -499,9 +499,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: backup
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
 spec:
   schedule: "17 3 * * *"
   concurrencyPolicy: Forbid
@@ -518,9 +518,9 @@ spec:
             app.kubernetes.io/name: fl-server
             app.kubernetes.io/instance: fl
             app.kubernetes.io/component: backup
-            app.kubernetes.io/version: "0.5.0"
+            app.kubernetes.io/version: "0.6.0"
             app.kubernetes.io/managed-by: Helm
-            helm.sh/chart: fl-server-0.5.0
+            helm.sh/chart: fl-server-0.6.0
         spec:
           restartPolicy: Never
           serviceAccountName: fl-fl-server
@@ -544,7 +544,7 @@ spec:
                       app.kubernetes.io/component: server
           containers:
             - name: backup
-              image: localhost/fl-server:0.5.0
+              image: localhost/fl-server:0.6.0
               imagePullPolicy: IfNotPresent
               command:
                 - sh
@@ -599,9 +599,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.5.0
+    helm.sh/chart: fl-server-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -620,7 +620,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-server:0.5.0
+      image: localhost/fl-server:0.6.0
       imagePullPolicy: IfNotPresent
       command:
         - python

@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -111,9 +111,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -158,9 +158,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -175,9 +175,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -208,9 +208,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -229,9 +229,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   limits:
     - type: Container
@@ -251,9 +251,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -267,9 +267,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -283,9 +283,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -301,9 +301,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -321,7 +321,7 @@ data:
     allow_without_rbac = false
     fs_group = 10001
     group = 10001
-    image = "localhost/fl-site-torch:0.5.0"
+    image = "localhost/fl-site-torch:0.6.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -355,9 +355,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -378,9 +378,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -398,9 +398,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -426,9 +426,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -448,9 +448,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -471,9 +471,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -498,9 +498,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -518,12 +518,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.5.0
+        helm.sh/chart: fl-site-0.6.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: d9f44e63bcb5269e6ef6b044bb0be52d80f17673f10b7f45d62c32c71c4bc665
+        checksum/config: 1069f7eda1f561f3e978fa195a8dc9ab976322b32ae54dac64da29b21833edf6
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -544,7 +544,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -575,7 +575,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -633,7 +633,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -752,9 +752,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -776,7 +776,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -819,9 +819,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -843,7 +843,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:
@@ -888,9 +888,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-weight: "1"
@@ -926,7 +926,7 @@ spec:
         topologyKey: kubernetes.io/hostname
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       # Plain Python, because the image may be of a release that has no conformance test.
       command:

@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -116,9 +116,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -167,9 +167,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -184,9 +184,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   podSelector:
     matchLabels:
@@ -218,9 +218,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -239,9 +239,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   limits:
     - type: Container
@@ -261,9 +261,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -277,9 +277,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -293,9 +293,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -311,9 +311,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -330,7 +330,7 @@ data:
   pods.toml: |
     allow_without_rbac = false
     assigned_ids = true
-    image = "localhost/fl-site-torch:0.5.0"
+    image = "localhost/fl-site-torch:0.6.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -363,9 +363,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -386,9 +386,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -406,9 +406,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -434,9 +434,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -456,9 +456,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -479,9 +479,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -506,9 +506,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -526,12 +526,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.5.0"
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.5.0
+        helm.sh/chart: fl-site-0.6.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 7f802e8504e46354f6cfed67b78775bba12b13c8144665f3aa446225d7b5884e
+        checksum/config: 0cdcce1f23b256e054a722a3bf97cd9b5dcd46ed664fe10dc81b3e0dabe07f73
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -549,7 +549,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -580,7 +580,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -638,7 +638,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.5.0
+          image: localhost/fl-site:0.6.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -757,9 +757,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -778,7 +778,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -821,9 +821,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -842,7 +842,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:
@@ -887,9 +887,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.5.0
+    helm.sh/chart: fl-site-0.6.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-weight: "1"
@@ -922,7 +922,7 @@ spec:
         topologyKey: kubernetes.io/hostname
   containers:
     - name: test
-      image: localhost/fl-site:0.5.0
+      image: localhost/fl-site:0.6.0
       imagePullPolicy: IfNotPresent
       # Plain Python, because the image may be of a release that has no conformance test.
       command:
