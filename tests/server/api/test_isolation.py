@@ -11,8 +11,10 @@ import hashlib
 import importlib
 import json
 import re
+import time
 import typing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tomli_w
@@ -432,7 +434,8 @@ def test_a_route_needs_its_role_and_hides_foreign_projects(centre, route):
                 assert changes(centre) == before
                 continue
             if own != foreign and user in RESTRICTED:
-                hidden, missing = send(centre, user, *foreign), send(centre, user, *absent)
+                with mock.patch("time.time", return_value=time.time()):  # pages show ages, and the current minute
+                    hidden, missing = send(centre, user, *foreign), send(centre, user, *absent)
                 assert without(FOREIGN, hidden) == without(ABSENT, missing), user
                 assert changes(centre) == before
             response = send(centre, user, *(own if user in RESTRICTED else foreign))
