@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from fl.system.confinement import task_confinement, task_paths
-from fl.system.confinement.referred_calls import SHARED_MEMORY
 from fl.system.confinement.task_confinement import Access
+from fl.system.machine.portable import SHARED_MEMORY
 
 _BOOTSTRAP = f"import sys; sys.path.append(sys.argv.pop(1)); import {__name__} as it; it._main()"
 

@@ -20,8 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from fl.system.confinement import kernel
-
-SHARED_MEMORY = "/dev/shm"  # noqa: S108
+from fl.system.machine.portable import SHARED_MEMORY
 
 # From linux/seccomp.h.
 _RECEIVE, _SEND, _IS_VALID, _ADD_DESCRIPTOR = 0xC0502100, 0xC0182101, 0x40082102, 0x40182103

@@ -30,7 +30,8 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from fl.system.confinement import centre_confinement, kernel, older_landlock, supervisor, task_calls, task_paths
-from fl.system.confinement.referred_calls import SHARED_MEMORY, ReferredCalls
+from fl.system.confinement.referred_calls import ReferredCalls
+from fl.system.machine.portable import SHARED_MEMORY
 from fl.system.standalone import fedfleet_refusals
 
 _READ = kernel.READ | kernel.EXECUTE

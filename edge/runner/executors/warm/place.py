@@ -9,8 +9,8 @@ import os
 import tempfile
 from pathlib import Path
 
-from fl.system.confinement.referred_calls import SHARED_MEMORY
 from fl.system.files.trees import remove_tree
+from fl.system.machine.portable import SHARED_MEMORY
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,9 +31,9 @@ from edge.runner.executors.warm.place import Place, remove
 from edge.runner.task.clientapp import RUN_FILE_APP, App
 from edge.runner.task.grant import Grant
 from fl.system.confinement import task_confinement, task_paths
-from fl.system.confinement.referred_calls import SHARED_MEMORY
 from fl.system.confinement.task_confinement import Access
 from fl.system.current_task.task_process import ScriptAccess
+from fl.system.machine.portable import SHARED_MEMORY
 from fl.tasks.runtime import work_directory
 from fl.tasks.weights import sent_base
 
