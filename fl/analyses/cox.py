@@ -210,7 +210,7 @@ class Cox(inference.Regression, TimeToEvent):
                 values["times"] = self._transform(time_N[event_N > 0, None])
             if self.weights:
                 values["weights"] = rows[self.weights][:, None]
-            values |= inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.event, self.weights)
+            values |= inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
             return design.answer(rows) | {"events": [np.count_nonzero(event_N)]} | values
         basis = design.basis(step)
         coefficients_T = read_vector(step, "coefficients", len(basis))

@@ -62,12 +62,12 @@ def fields(step: Step) -> dict[str, Field]:
     return {KEY: Integers(2)} if step.arguments.get(KEY) else {}
 
 
-def answer(step: Step, rows: Rows, event: str | None, weights: str | None = None) -> dict[str, npt.ArrayLike]:
-    """At a site: return the values of ``fields``. ``event`` is the column that counts events, if there is one."""
+def answer(step: Step, rows: Rows, weights: str | None = None) -> dict[str, npt.ArrayLike]:
+    """At a site: return the values of ``fields``."""
     if not step.arguments.get(KEY):
         return {}
     if rows._unnamed and rows._persons is None:  # the owner's id_column defines the clusters
-        rows._unnamed.check_independence(rows[event] if event else None)
+        rows._unnamed.refuse_dependence()
     has_fractions = bool(weights and (rows[weights] % 1).any())
     return {KEY: [people_counts.distinct(rows._cluster_keys()), has_fractions]}
 

@@ -115,7 +115,7 @@ class GLM(GLMOptions):
         self._check_name(step)
         if step.name == "moments":
             counts = inference.count_levels(self, step, rows)
-            counts |= dependence.answer(step, rows, self._event_column(), self.weights)
+            counts |= dependence.answer(step, rows, self.weights)
             return self.design.answer(rows) | self._describe_outcome(rows) | counts
         local = self._evaluate(step, rows)
         if step.name in ("sandwich", "firth"):

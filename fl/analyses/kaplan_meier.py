@@ -231,7 +231,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
             ]
         if self._cells():
             found["rows in cells"] = [np.count_nonzero(cell.select(rows)) for cell in self._cells()]
-        return found | dependence.answer(step, rows, self.event)
+        return found | dependence.answer(step, rows)
 
     def _answer_by_cluster(self, step: Step, rows: Rows, exact: log_rank.Spells) -> dict[str, npt.ArrayLike]:
         grid, cluster_N = self.grid(), rows._cluster_keys()

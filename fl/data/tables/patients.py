@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from fl.arrays import F64, I64
+from fl.arrays import I64
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.data.tables import batches, parse_cache, words
@@ -59,17 +59,11 @@ class Patients:
         """Return the patients of only these rows, if one of them has several."""
         return dataclasses.replace(self, keys_N=self.keys_N[rows]) if self.repeat_in(rows) else None
 
-    def check_independence(self, events_N: F64 | None) -> None:
-        """Refuse an analysis that would treat one patient's rows as independent.
-
-        That is right for the intervals of one follow-up, so it is only reported if no patient has two events.
-        """
+    def refuse_dependence(self) -> None:
+        """Refuse an analysis that would treat one patient's rows as independent."""
         risk = "so the standard errors treat one patient's rows as independent"
-        message, public = f"{self.path} has a column {self.column} that is not used, {risk}", f"{_FINDING}, {risk}"
-        if events_N is not None and np.bincount(self._known(np.flatnonzero(events_N))).max(initial=0) <= 1:
-            data_warnings.warn(f"{message}; {_FIX}", public=f"{public}; {_FIX}")
-        else:
-            data_warnings.refuse(message, public=public, hint=_FIX, key="task.group")
+        message = f"{self.path} has a column {self.column} that is not used, {risk}"
+        data_warnings.refuse(message, public=f"{_FINDING}, {risk}", hint=_FIX, key="task.group")
 
     def _known(self, rows: I64) -> I64:
         keys = self.keys_N[rows]

@@ -125,9 +125,10 @@ def test_a_run_file_can_say_which_rows_are_independent(tmp_path, settled):
     assert (result.status, list(result.warnings)) == ("completed", [])
 
 
-def test_the_intervals_of_one_follow_up_are_only_reported(tmp_path):
+def test_rows_are_not_taken_for_independent_because_no_patient_has_two_events(tmp_path):
     site_with(visits().assign(ill=lambda frame: frame.ill * (frame.visit == 5)), tmp_path)
-    assert "as independent" in str(run(tmp_path, ANALYSES["logistic"]).warnings)
+    with pytest.raises(RunError, match="as independent"):
+        run(tmp_path, ANALYSES["logistic"])
 
 
 def test_the_owners_id_column_defines_the_clusters(tmp_path):
