@@ -11,25 +11,22 @@ import dataclasses
 import hashlib
 import importlib.abc
 import importlib.machinery
-import os
 import random
 import secrets
 import sys
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import numpy as np
-from numpy.random import bit_generator
 
 from fl.errors import JournalError
 from fl.flower.wire.jitter import own_jitter
 from fl.journal.app_run import CALLS, REPLAY, SEED
 from fl.system.files import sync_directory, write_atomic
 from fl.system.files.file_errors import reading, writing
-from fl.system.machine import random_state
+from fl.system.machine import numpy_entropy, random_state
 from fl.system.standalone.fedfleet_generators import replace_torch_state
 
 SEED_BYTES = 32
@@ -58,27 +55,12 @@ def load_or_create(journal_directory: Path) -> bytes:
     return seed
 
 
-@dataclasses.dataclass(slots=True)
-class _Entropy:
-    """Stands in for the operating system's entropy when NumPy creates a generator without a seed."""
-
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Draws:
     seed: bytes
-    original: Callable[[int], int]
-    draws: int = 0
-    is_paused: bool = False
-    thread: threading.Thread = dataclasses.field(default_factory=threading.current_thread)
-    pid: int = dataclasses.field(default_factory=os.getpid)
 
-    @property
-    def is_active(self) -> bool:
-        """False in other threads, which have no reproducible order, and in forks, which would draw equal numbers."""
-        return not self.is_paused and threading.current_thread() is self.thread and os.getpid() == self.pid
-
-    def __call__(self, bits: int) -> int:
-        if not self.is_active:
-            return self.original(bits)
-        self.draws += 1
-        return int.from_bytes(_derive(self.seed, f"numpy generator {self.draws}", bits // 8 + 1)) % (1 << bits)
+    def __call__(self, number: int, bits: int) -> int:
+        return int.from_bytes(_derive(self.seed, f"numpy generator {number}", bits // 8 + 1))
 
 
 @contextlib.contextmanager
@@ -88,22 +70,20 @@ def seeded(seed: bytes) -> Iterator[None]:
     Enter it before the app is imported. torch is seeded when the app imports it. The previous states are restored on
     exit.
     """
-    previous, original = generator_states(), bit_generator.randbits  # type: ignore[attr-defined]
+    previous = generator_states()
     finder = _OnImport("torch", lambda torch: _seed_torch(torch, seed))
     random.seed(_derive(seed, "python", 4 * _MT_WORDS))
     np.random.seed(_words(seed, "numpy"))
-    vars(bit_generator)["randbits"] = _Entropy(seed, original)
     if torch := sys.modules.get("torch"):
         _seed_torch(torch, seed)
     else:
         sys.meta_path.insert(0, finder)
     try:
-        with own_jitter():
+        with numpy_entropy.replaced(_Draws(seed)), own_jitter():
             yield
     finally:
         with contextlib.suppress(ValueError):
             sys.meta_path.remove(finder)
-        vars(bit_generator)["randbits"] = original
         restore_generators(previous)
 
 
@@ -114,8 +94,8 @@ def unaffected(*, restore: bool) -> Iterator[None]:
     Args:
         restore: Whether to restore the global generators, which is wrong if other threads of the app may use them.
     """
-    entropy = vars(bit_generator)["randbits"]
-    if not isinstance(entropy, _Entropy) or not entropy.is_active:
+    entropy = numpy_entropy.current()
+    if not (entropy and entropy.is_active and isinstance(entropy.derive, _Draws)):
         yield
         return
     states, entropy.is_paused = random_state.capture(), True
@@ -126,13 +106,13 @@ def unaffected(*, restore: bool) -> Iterator[None]:
         if restore:
             random_state.reseed(keep=states)
             if "torch" not in states and (torch := sys.modules.get("torch")):  # a simulated site has imported it
-                _seed_torch(torch, entropy.seed)
+                _seed_torch(torch, entropy.derive.seed)
 
 
 def generator_states() -> dict[str, Any]:
     """Return the states of all generators that ``seeded`` controls."""
     states = random_state.capture()
-    if isinstance(entropy := vars(bit_generator)["randbits"], _Entropy):
+    if entropy := numpy_entropy.current():
         states["draws"] = entropy.draws
     if (torch := sys.modules.get("torch")) and torch.cuda.is_initialized():
         states["cuda"] = torch.cuda.get_rng_state_all()
@@ -142,8 +122,8 @@ def generator_states() -> dict[str, Any]:
 def restore_generators(states: dict[str, Any]) -> None:
     """Set the generators to the result of ``generator_states``."""
     random_state.reseed(keep=states)
-    if "draws" in states:
-        vars(bit_generator)["randbits"].draws = states["draws"]
+    if "draws" in states and (entropy := numpy_entropy.current()):
+        entropy.draws = states["draws"]
     if "cuda" in states:
         sys.modules["torch"].cuda.set_rng_state_all(states["cuda"])
 

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fl import seeding
+from fl.system.machine import numpy_entropy
 from fl.system.standalone import fedfleet_generators
 from fl.tasks.interface import loaded_parts
 from fl.tasks.interface.site import Site
@@ -75,21 +76,30 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[Use
 
 
 @contextlib.contextmanager
-def reading(site: Site, replaced: Mapping[str, int] | None = None) -> Iterator[Used]:
-    """As ``seeded``, for a task's methods that read a site's data. No request or run file changes the seed."""
-    with scratch.loading(), seeded(seeding.derive(site.secret, "reading", site.id), replaced) as used:
+def reading(site: Site, replaced: Mapping[str, int] | None = None, task: Any = None) -> Iterator[Used]:
+    """As ``seeded``, for a task's methods that read a site's data. No request or run file changes the seed.
+
+    Under differential privacy, it also seeds the generators that ``task`` holds or that NumPy creates without a seed.
+    The accounting assumes that every read gives the same order, and no check may depend on the records.
+    """
+    seed = seeding.derive(site.secret, "reading", site.id)
+    with scratch.loading(), seeded(seed, replaced) as used, contextlib.ExitStack() as stack:
+        if site.secret and task is not None and not code.is_built_in(task.train_data):
+            stack.enter_context(own_generators([task, *code.definitions(vars(type(task)).values())], seed))
+            stack.enter_context(numpy_entropy.replaced(lambda number, _: seeding.derive(seed, "entropy", number)))
         yield used
 
 
 def identifiers(method: Callable[[Site, Any], T], site: Site, part: str) -> T:
     """Call a task's ``patients``, ``person_ids`` or ``source_rows`` such that a random split matches the readers'."""
+    task = getattr(method, "__self__", None)
 
     def read() -> T:
-        with reading(site):
+        with reading(site, task=task):
             return method(site, part)
 
     name = getattr(method, "__func__", method), part
-    return loaded_parts.read(getattr(method, "__self__", None), site, name, read)
+    return loaded_parts.read(task, site, name, read)
 
 
 @contextlib.contextmanager

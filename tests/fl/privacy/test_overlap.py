@@ -18,6 +18,7 @@ from fl.protocol.operations import Train
 from fl.protocol.protection import MinimumProtection, declared
 from fl.runfile import MeasureSection, RunConfig
 from fl.tasks import Site, registry
+from fl.tasks.data.loading import loaders
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.user_code.outline import of_source, of_task
 from fl.worker.worker import Worker
@@ -35,6 +36,11 @@ from fl.tasks.builtin.digits import Digits
 def read(site):
     return np.zeros((20, 10_000), np.float32), np.random.default_rng().permutation(20) % 2
 
+SHARED = np.random.default_rng(0)
+
+def shuffled(site):
+    return SHARED.permutation(np.random.default_rng().permutation(200)).astype(np.float32)[:, None], np.arange(200) % 2
+
 def model():
     return nn.Linear(10_000, 2, bias=False)
 
@@ -45,6 +51,7 @@ one = Task.from_datasets(model, read, None, independent=True)
 two = Task.from_datasets(model, read, read, independent=True)
 unpacked = Task.from_datasets(model, **{"train": read, "evaluation": read})
 built = build()
+shuffling = Task.from_datasets(model, shuffled, independent=True)
 
 class Inherited(Digits):
     pass
@@ -97,6 +104,14 @@ def test_a_sites_noise_covers_both_sets_at_the_charged_cost(tmp_path, create, ke
     charged = Ledger(ledger_path(tmp_path)).read().rho
     assert squared_norm / (2 * variance) == pytest.approx(charged, rel=0.06)
     assert charged == terms_of(config()).cost.each
+
+
+def test_one_reader_gives_disjoint_sets_although_it_shuffles_with_its_own_generators(create):
+    def values(part, secret=5):
+        return {float(row[0]) for row in loaders.read(create("shuffling"), Site("a", secret=secret), part)}
+
+    assert sorted([*values("training"), *values("evaluation")]) == list(range(200))
+    assert values("evaluation") != values("evaluation", secret=6)
 
 
 def test_the_epsilon_of_a_shared_record_is_that_of_twice_the_rho():

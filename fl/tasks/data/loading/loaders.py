@@ -117,7 +117,7 @@ def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | N
 
 
 def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None) -> tuple[Any, seeds.Used]:
-    with _reading(site, replaced) as used, late_imports.isolated(task):
+    with _reading(site, replaced, task) as used, late_imports.isolated(task):
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
         data = as_dataset(task, source, part)
         is_passed_on = _has_fit(task) if part == "training" else opt_in.uses(task, "evaluate")
@@ -136,10 +136,12 @@ def centre_data(task: Any) -> Any:
         return _without_data_module(task, task.centre_data(), "evaluation")
 
 
-def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[seeds.Used]:
+def _reading(
+    site: Site, replaced: Mapping[str, int] | None = None, task: Any = None
+) -> contextlib.AbstractContextManager[seeds.Used]:
     with contextlib.suppress(ImportError):  # the task reports that
         import torch  # noqa: F401  # its generator would not be seeded if the reader imported it
-    return seeds.reading(site, replaced)
+    return seeds.reading(site, replaced, task)
 
 
 def as_dataset(task: Any, source: Any, part: str) -> Any:
