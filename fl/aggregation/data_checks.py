@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import itertools
 import json
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
@@ -24,7 +25,16 @@ from fl.protocol.port import Failure
 from fl.protocol.tags import Tag, with_tag
 from fl.protocol.texts import FAULTS
 from fl.system.files import state_directory, write_atomic
-from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED, UNCHECKED_CONTENT, has_same_test_set
+from fl.tasks.data.fingerprints import (
+    CONTENT,
+    MARKED,
+    UNCHECKED,
+    UNCHECKED_CONTENT,
+    has_same_test_set,
+    identifier_relations,
+    is_stable,
+)
+from fl.tasks.data.identifier_samples import Relation
 from fl.tasks.weights import adapters, weight_files
 
 HEADER = "fedfleet.split"
@@ -43,6 +53,17 @@ _UNSTABLE_REMEDY = f"{REMEDY}; a task with fixed sets declares has_stable_split"
 _CORRECTIONS = (
     "added, deleted and reordered examples are safe, but an example with corrected inputs counts as a new one and may "
     f"have been trained on; {REMEDY}"
+)
+_UNKNOWN = "it is not known whether the data has changed since training"
+_REPLACED = (
+    f"examples have other identifiers than in training, as when pseudonyms are regenerated, {OVERLAP}; "
+    "restore the identifiers, or train a new model"
+)
+_UNRELATED = with_tag(
+    "the identifiers cannot be matched with those of training, because all examples, the settings for reading them "
+    f"or the site's key are new; pseudonyms may have been regenerated, {OVERLAP}; "
+    "if they were not, a gate passes with assume_unchanged_data",
+    Tag.UNKNOWN_DATA,
 )
 BY_POSITION = (
     "the initial model does not record a split method, so this run splits examples by position; "
@@ -166,13 +187,16 @@ class Lineage:
     """The data that a model and its ancestors were trained on."""
 
     fingerprints: dict[str, list[str]] = dataclasses.field(default_factory=dict)
-    """Every fingerprint other than ``STABLE``, for each site that trained; an empty list where none was recorded."""
+    """Every fingerprint that is not stable, for each site that trained; an empty list where none was recorded."""
 
     is_complete: bool = True
     """False if the journal of the model or of an ancestor was not found."""
 
     splits: dict[str, list[list[str]]] = dataclasses.field(default_factory=dict)
     """For each site that trained: every split that it used, followed by the ``source_of`` that run."""
+
+    samples: dict[str, dict[str, list[str]]] = dataclasses.field(default_factory=dict)
+    """The stable fingerprints that have a sample of identifiers, by site and dataset."""
 
     @classmethod
     def of(cls, model: Path) -> Lineage:
@@ -185,6 +209,9 @@ class Lineage:
                     lineage._add(saved.fingerprints)
                     for site, splits in saved.splits.items():
                         lineage._add_splits(site, splits)
+                    for site, datasets in saved.samples.items():
+                        for dataset, samples in datasets.items():
+                            lineage._add_samples(site, dataset, samples)
                     lineage.is_complete = saved.is_complete
                     return lineage
                 journal = model.parent.parent.parent
@@ -193,11 +220,13 @@ class Lineage:
                 if (state := load_state(journal)).is_app:  # an app's sites report no fingerprints
                     break
                 trained = state.trained or (state.measured.survivors if state.measured and state.final_model else ())
-                lineage._add({site: state.fingerprints.get(site, []) for site in trained})
-                if state.split:
-                    split = [state.split, *source_of(load_config(journal))]
-                    for site in trained:
-                        lineage._add_splits(site, [split])
+                source = source_of(load_config(journal))
+                for site in trained:
+                    found = state.fingerprints.get(site, [])
+                    lineage._add({site: [fingerprint for fingerprint in found if not is_stable(fingerprint)]})
+                    lineage._add_samples(site, source[0], list(filter(is_stable, found)))
+                    if state.split:
+                        lineage._add_splits(site, [[state.split, *source]])
                 if state.initialised is None or state.initialised.built_by:
                     return lineage
                 root = state_directory.current() or journal.resolve().parent.parent
@@ -222,7 +251,7 @@ class Lineage:
         for trained, trained_dataset, trained_keys in self.splits.get(site, ()):
             if trained_dataset != dataset or not may_overlap(trained, method):
                 continue
-            is_same_data = trained_keys == keys if fingerprint == STABLE else fingerprint in self.fingerprints[site]
+            is_same_data = trained_keys == keys if is_stable(fingerprint) else fingerprint in self.fingerprints[site]
             if is_same_data and parse_split(trained)[0] == parse_split(method)[0]:
                 raise RunError(
                     f"{site}: the model was trained with the split {trained}, "
@@ -234,6 +263,11 @@ class Lineage:
             warning = f"the model or an ancestor was trained here with the split {trained}, {OVERLAP}"
         return warning
 
+    def _add_samples(self, site: str, dataset: str, samples: Collection[str]) -> None:
+        if samples:
+            known = self.samples.setdefault(site, {})
+            known[dataset] = sorted({*known.get(dataset, ()), *samples})
+
     def _add_splits(self, site: str, splits: Iterable[list[str]]) -> None:
         known = self.splits.setdefault(site, [])
         known += [split for split in splits if split not in known]
@@ -243,7 +277,9 @@ class Lineage:
             self.fingerprints[site] = sorted({*self.fingerprints.get(site, ()), *found})
 
 
-def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | None, earlier: Collection[str]) -> str:
+def split_warning(
+    site: str, fingerprint: str, method: str, lineage: Lineage | None, earlier: Collection[str], dataset: str = ""
+) -> str:
     """Return a warning if a site's evaluation set may contain training examples, else an empty string.
 
     Args:
@@ -252,13 +288,22 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
         method: The split method in use.
         lineage: That of the evaluated or warm-started model; ``None`` for a run from scratch.
         earlier: The site's fingerprints earlier in this run.
+        dataset: The name of the run's dataset.
     """
     inherited = lineage.fingerprints.get(site) if lineage else None
     seen = {*(inherited or ()), *earlier}
     if POSITION_FINGERPRINT in seen and method != POSITION:
         return f"the site split its examples by position in earlier training, {OVERLAP}"
+    samples = lineage.samples.get(site, {}) if lineage else {}
+    own_samples = [*samples.get(dataset, ()), *filter(is_stable, earlier)]
+    if is_stable(fingerprint):
+        if Relation.REPLACED in identifier_relations(fingerprint, itertools.chain(own_samples, *samples.values())):
+            return _REPLACED
+    elif own_samples and not fingerprint.startswith(MARKED):
+        return f"examples were split by their identifiers in training, but are not now, {OVERLAP}; {REMEDY}"
+    seen = {other for other in seen if not is_stable(other)} - {POSITION_FINGERPRINT}
     has_digest = fingerprint not in (UNCHECKED, UNCHECKED_CONTENT)
-    if has_digest and not all(has_same_test_set(fingerprint, other) for other in seen - {POSITION_FINGERPRINT}):
+    if has_digest and not all(has_same_test_set(fingerprint, other) for other in seen):
         if fingerprint.startswith(MARKED):
             return (
                 "the data has changed since training, and [holdout] takes the test set from the data; "
@@ -267,16 +312,17 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
         if fingerprint.startswith(CONTENT):
             return f"the data has changed since training; {_CORRECTIONS}"
         return f"the data has changed since training and the split is not stable, {OVERLAP}; {_UNSTABLE_REMEDY}"
+    if is_stable(fingerprint):
+        return _UNRELATED if Relation.UNRELATED in identifier_relations(fingerprint, own_samples) else ""
     may_have_trained = lineage is not None and (inherited is not None or not lineage.is_complete)
     is_unchanged = has_digest and any(has_same_test_set(fingerprint, other) for other in inherited or ())
-    if not may_have_trained or fingerprint == STABLE or is_unchanged:
+    if not may_have_trained or is_unchanged:
         return ""
-    unknown = "it is not known whether the data has changed since training"
     if fingerprint.startswith((CONTENT, UNCHECKED_CONTENT)):
-        return f"{unknown}; {_CORRECTIONS}"
+        return f"{_UNKNOWN}; {_CORRECTIONS}"
     if fingerprint.startswith(MARKED):
-        return f"{unknown}; check that no training example has been moved into the test set"
-    return f"the split is not stable, and {unknown}, {OVERLAP}; {_UNSTABLE_REMEDY}"
+        return f"{_UNKNOWN}; check that no training example has been moved into the test set"
+    return f"the split is not stable, and {_UNKNOWN}, {OVERLAP}; {_UNSTABLE_REMEDY}"
 
 
 def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]) -> list[str]:

@@ -137,7 +137,9 @@ class Exchange(Waiter):
         known_warnings = state.data_warnings.get(site, [])
         if fingerprint:
             warnings.append(
-                data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
+                data_checks.split_warning(
+                    site, fingerprint, self.split, self._lineage, earlier_fingerprints, self._source[0]
+                )
             )
         if fingerprint and self._lineage:
             warnings.append(self._lineage.check_overlap(site, fingerprint, self.split, self._source))

@@ -15,7 +15,7 @@ import json
 import os
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
@@ -40,6 +40,16 @@ _WHOLE_NUMBER = re.compile(r"0*([0-9]+)(?:\.0*)?")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Examples:
+    """Hashes of each example's identifier and of its inputs, by which it is recognised under another identifier."""
+
+    identifiers_N: U64
+    contents_N: U64
+    reading: str = ""
+    """The run file's settings that affect either hash, or which examples there are."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Identities:
     """The identity of each of a site's examples; examples with equal hashes end up in the same set."""
 
@@ -47,6 +57,13 @@ class Identities:
 
     kind: Literal["stable", "content", "position"]
     """Their source: a permanent identifier, the content (which a correction changes), or a running number."""
+
+    recognise: Callable[[], tuple[U64, str]] | None = None
+    """With identifiers: returns ``contents_N`` and ``reading`` of ``Examples``. Custom tasks' inputs are not known."""
+
+    def examples(self) -> Examples:
+        """Return the examples, with their identifiers as their content if that is not known."""
+        return Examples(self.hashes_N, *(self.recognise() if self.recognise else (self.hashes_N, "")))
 
 
 def of_keys(keys: npt.NDArray[Any] | Sequence[Any]) -> Identities:
@@ -126,13 +143,16 @@ def hash_columns(columns: Iterable[npt.NDArray[Any]], rows: int) -> U64:
     return combine(hashes_N, np.zeros(1, np.uint64))
 
 
-def hash_files(files: Iterable[Path]) -> U64:
-    """Hash each file's content, whatever its name; an unreadable file is reported later, when it is decoded."""
+def hash_files(files: Iterable[Path], *, only_end: bool = False) -> U64:
+    """Hash each file's content, whatever its name; an unreadable file is reported later, when it is decoded.
+
+    With ``only_end``, the hash of a large file ignores its header, which may name a patient.
+    """
 
     def digest(file: Path) -> int:
         try:
             status = os.stat(file)
-            return _hash_file(str(file), status.st_size, status.st_mtime_ns, status.st_ino)
+            return _hash_file(str(file), status.st_size, only_end, status.st_mtime_ns, status.st_ino)
         except OSError:
             return 0
 
@@ -157,10 +177,13 @@ def keyed(hashes_N: U64, secret: int) -> U64:
 
 
 @functools.lru_cache(maxsize=1 << 17)
-def _hash_file(path: str, size_bytes: int, *_version: int) -> int:
-    digest = hashlib.blake2b(str(size_bytes).encode(), digest_size=8)
+def _hash_file(path: str, size_bytes: int, only_end: bool, *_version: int) -> int:
+    digest = hashlib.blake2b(b"" if only_end else str(size_bytes).encode(), digest_size=8)
     with open(path, "rb", buffering=0) as file:
-        if size_bytes <= 3 * CHUNK_BYTES:
+        if only_end:
+            file.seek(max(0, size_bytes - CHUNK_BYTES))
+            digest.update(file.read())
+        elif size_bytes <= 3 * CHUNK_BYTES:
             digest.update(file.read())
         else:
             for start in (0, size_bytes // 2, size_bytes - CHUNK_BYTES):

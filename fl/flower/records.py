@@ -308,7 +308,7 @@ def decode_reply(
         failure=failure,
         refusal_cause=None if failure else cause,
         warnings=warnings,
-        fingerprint=printable(str(fingerprint), 64),
+        fingerprint=printable(str(fingerprint), 256),
     )
 
 

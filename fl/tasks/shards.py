@@ -137,7 +137,7 @@ def select(
     holdout_marks.note_applied()
     if site.secret or site.access.is_lenient:
         holdout.check_private()
-    found = None if site.split == "position" else _identities(groups, keys)
+    found = None if site.split == "position" else _identities(groups, keys, is_private=bool(site.secret))
     if found is not None and found.hashes_N.shape != (num_examples,):
         raise TaskError("divide needs one key or group for each example", public=True)
     fraction, is_unused = holdout.hashed_fraction, np.zeros(num_examples, np.bool_)
@@ -153,11 +153,11 @@ def select(
     if fraction is None:
         if is_test is None or is_test.shape != (num_examples,):
             raise TaskError("[holdout] needs one column value or path for each example", public=True)
-        groups_N = found.hashes_N if found is not None and found.kind == "stable" else groups
+        groups_N = found.hashes_N if found is not None and found.kind != "content" else groups
         is_held_out, is_unused = holdout_marks.keep_groups_whole(is_test, groups_N, holdout, site)
         fingerprints.note_marked(found, is_held_out)
     elif found is not None:
-        fingerprints.note(found)
+        fingerprints.note(found, is_sampled=not (site.secret or site.access.is_lenient or holdout.is_empty))
     if holdout.folds:
         is_unused |= is_held_out
         is_held_out = (fold_N % np.uint64(holdout.folds) == holdout.fold) & ~is_unused
@@ -179,16 +179,18 @@ def _validation_rows(fold_N: U64, is_unused: Mask, fraction: float, *, are_ranks
     return np.isin(fold_N, ranks[: min(max(1, round(fraction * len(ranks))), len(ranks) - 1)]) & ~is_unused
 
 
-def _identities(groups: npt.NDArray[Any] | None, keys: Any) -> Identities | None:
+def _identities(groups: npt.NDArray[Any] | None, keys: Any, *, is_private: bool) -> Identities | None:
     if callable(keys):
         found: Identities = keys()
         return found
     identifiers = keys if groups is None else groups
     if identifiers is None:
         return None
-    # Numbers from 0 without gaps are usually row numbers or codes in order of appearance, which change with the data.
+    # Numbers without gaps are usually row numbers or codes in order of appearance, which change with the data, and
+    # which a sample of identifiers cannot tell apart. A private run takes no sample.
     values = np.asarray(identifiers)
-    is_numbering = values.dtype.kind in "iu" and values.min() == 0 and len(np.unique(values)) == values.max() + 1
+    starts = (0,) if is_private else (0, 1)
+    is_numbering = values.dtype.kind in "iu" and values.min() in starts and len(np.unique(values)) - 1 == np.ptp(values)
     return dataclasses.replace(identities.of_keys(values), kind="position" if is_numbering else "stable")
 
 

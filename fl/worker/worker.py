@@ -134,7 +134,7 @@ class Worker:
         """
         # A simulated site's part of the common data cannot change on its own, so it needs no fingerprint.
         has_own_data = self.site.data_dir is not None or self.fingerprint_key is not None
-        recorder = fingerprints.record() if has_own_data else contextlib.nullcontext()
+        recorder = fingerprints.record(self.fingerprint_key or bytes) if has_own_data else contextlib.nullcontext()
         job = None
         with data_warnings.collect() as warnings, recorder as recording:
             try:
@@ -346,13 +346,7 @@ class Worker:
             return reply
         if not recording or reply.failure or not (computes(job.request) and job.operation.uses_split):
             return reply
-        fingerprint = recording.fingerprint
-        if request_checks.hides_records(job):
-            if fingerprint != fingerprints.STABLE:
-                is_stable = self.task.has_stable_split(self.site)
-                fingerprint = fingerprints.STABLE if is_stable else recording.without_digest()
-        elif fingerprint:
-            fingerprint = recording.keyed(self.fingerprint_key() if self.fingerprint_key else b"")
+        fingerprint = recording.to_send(self.task, self.site, is_hidden=request_checks.hides_records(job))
         return dataclasses.replace(reply, fingerprint=fingerprint)
 
     def _with_warnings(self, job: WorkerJob, reply: Reply, warnings: list[data_warnings.DataWarning]) -> Reply:

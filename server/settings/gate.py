@@ -58,8 +58,8 @@ class Gate:
     """
 
     assume_unchanged_data: bool | None = None
-    """States that the sites' data has not changed since training, where a split is not stable and no fingerprint can
-    show that. A change that a fingerprint does show still fails the gate."""
+    """States that no change of the sites' data has moved the split, where no fingerprint can show that. A change that
+    a fingerprint does show still fails the gate."""
 
     secagg: bool | Literal["as_trained"] | None = None
     """Whether the evaluation and the vote use secure aggregation; ``worst_site`` needs ``false``. Unset: they do,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -78,6 +79,12 @@ class Reader:
         for column in self.value_map or ():
             for source, replacement in column_mapping.mapped_values(self.value_map, column):
                 self._check_mapping(column, source, replacement)
+
+    def settings(self, inputs: Sequence[str]) -> str:
+        """Serialise what affects the rows and keys of a table, and the values of ``inputs``, except categories."""
+        chosen = {"columns": list(inputs), "numbers": [name for name in inputs if name in self.numbers]}
+        classes = self.listed.get(self.target or "")
+        return json.dumps(vars(self) | chosen | {"listed": classes, "access": None}, sort_keys=True, default=str)
 
     def open(self, path: Path, site: SiteTask | None = None, *, without: str | None = None) -> Table:
         """Read a table, skip the rows that the settings exclude, and check for a totals row.

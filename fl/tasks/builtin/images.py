@@ -492,9 +492,14 @@ class Images(Task):
         where = f"{directory}, where {found.others} were skipped" if found.skipped else directory
         groups = None if patient_ids is None else patient_ids[site_indices]
 
+        def recognise() -> tuple[identities.U64, str]:
+            hashes_N = identities.hash_files((found.files[index] for index in site_indices), only_end=True)
+            listing = self.classes, self.group, self.frames, self.exclude
+            return hashes_N, repr((*listing, self.label_file, self.file_column, self.label_column, self.encoding))
+
         def identify() -> identities.Identities:
             if groups is not None and site.split_column(self.group):
-                return identities.of_keys(groups)
+                return dataclasses.replace(identities.of_keys(groups), recognise=recognise)
             hashes_N = identities.hash_files(found.files[index] for index in site_indices)
             # Identical files are copies of one image, however many there are.
             return identities.of_content(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -36,7 +37,9 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
 
     def select(categories: Mapping[str, Any]) -> dict[shards.Part, I64]:
         def identify() -> Identities:
-            return of_group(table, key, rows) if key else _of_values(task, table, rows, site, categories)
+            if not key:
+                return _of_values(task, table, rows, site, categories)
+            return dataclasses.replace(of_group(table, key, rows), recognise=lambda: _contents(task, table, rows, site))
 
         return shards.select(len(rows), site, needed, where=table.path, groups=groups, keys=identify, is_test=is_test)
 
@@ -69,6 +72,17 @@ def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
     _, first, places = np.unique(table.keys(column)[rows], return_index=True, return_inverse=True)
     names = [normalise(str(tables.as_text(value))) for value in table.texts(column).take(rows[first]).to_pylist()]
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
+
+
+def _contents(task: TabularData, table: tables.Table, rows: I64, site: Site) -> tuple[U64, str]:
+    """See ``Identities.recognise``. A category counts by its text, because its index may change."""
+    names = sorted(task.columns)
+    numbers = (task.read_column(table, name)[rows] for name in names if name not in task.categories)
+    hashes_N = identities.hash_columns(numbers, len(rows))
+    for name in sorted(task.categories):
+        texts, index = table.distinct(name)
+        hashes_N = identities.combine(hashes_N, identities.hash_texts(normalise(it or "") for it in texts)[index[rows]])
+    return hashes_N, f"{task._reader(site).settings(names)} {[task.feature(name) for name in sorted(task.dates)]}"
 
 
 def _of_values(

@@ -435,13 +435,20 @@ class Text(Task):
     def _identities(self, table: tables.Table, rows: I64, site: Site) -> identities.Identities:
         """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""
         if key := site.split_column(self.group):
-            return of_group(table, key, rows)
+            reader = self._reader(site)
+            reading = f"{reader.settings(reader.columns)} {self.text!r} {self.prompt!r} {self.chat}"
+            return dataclasses.replace(
+                of_group(table, key, rows), recognise=lambda: (self.__hash_examples(table, rows), reading)
+            )
+        hashes_N = self.__hash_examples(table, rows)
+        labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
+        return identities.of_content(hashes_N, labels_N, private=self if site.secret else None)
+
+    def __hash_examples(self, table: tables.Table, rows: I64) -> identities.U64:
         examples = self._examples(table, rows)
         pairs = zip(self.__prompt_values(table, rows, examples), examples, strict=True)
         texts = (" ".join([*prompt, conversations.as_plain_text(example)]) for prompt, example in pairs)
-        hashes_N = identities.hash_texts(" ".join(text.split()) for text in texts)
-        labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
-        return identities.of_content(hashes_N, labels_N, private=self if site.secret else None)
+        return identities.hash_texts(" ".join(text.split()) for text in texts)
 
     def _are_blank(self, table: tables.Table, rows: I64) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows without a text or a valid class, which only a lenient table has."""

@@ -1,8 +1,8 @@
-"""Fingerprints of a site's data, which show whether a split that is not stable may have moved since training.
+"""Fingerprints of a site's data, which show whether its split may have moved since training.
 
-A fingerprint is ``STABLE``, or a kind and a digest of the whole dataset, such as ``position:9f2c…``. A deployed site
-keys the digest with a secret, so the centre learns only whether two fingerprints are equal.
-``fl.aggregation.data_checks`` compares them.
+A fingerprint is a kind and a digest of the whole dataset, such as ``position:9f2c…``. A deployed site keys the digest
+with a secret, so the centre learns only whether two are equal. The kind ``STABLE`` has a sample instead
+(``identifier_samples``), or nothing. ``fl.aggregation.data_checks`` compares fingerprints.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import contextvars
 import dataclasses
 import hashlib
 import hmac
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -20,6 +20,7 @@ import numpy.typing as npt
 
 from fl.data.identities import Identities
 from fl.errors import TaskError
+from fl.tasks.data import identifier_samples
 from fl.tasks.data.loading import loaders, uncounted
 from fl.tasks.user_code import code
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from fl.tasks.interface.site import DataSource, Site
 
 STABLE = "stable"
-"""Examples have identifiers, so no change of the data can move one."""
+"""Examples have identifiers, so only a change of those moves one."""
 
 CONTENT, POSITION = "content", "position"
 """Kinds of digest: examples are identified by their content, or the task splits them in some other way."""
@@ -55,16 +56,30 @@ class Recording:
     """The fingerprint of the data that was read; empty if there is none."""
 
     fingerprint: str = ""
+    key: Callable[[], bytes] | None = None
+    """Returns the site's secret, or an empty one in a simulation. Without it, the fingerprint is not sent."""
 
-    def keyed(self, key: bytes) -> str:
-        """Return the keyed fingerprint, which may leave the site."""
+    def to_send(self, task: DataSource, site: Site, *, is_hidden: bool = False) -> str:
+        """Return the form that may leave the site. With ``is_hidden``, it depends on no record."""
+        assert self.key
         kind, colon, digests = self.fingerprint.partition(":")
-        keyed = (hmac.digest(key, digest.encode(), "sha256")[:8].hex() for digest in digests.split(_AND))
+        if kind == STABLE:
+            return STABLE if is_hidden or task.has_stable_split(site) else self.fingerprint
+        if is_hidden:
+            return STABLE if task.has_stable_split(site) else UNCHECKED_CONTENT if kind == CONTENT else UNCHECKED
+        keyed = (hmac.digest(self.key(), digest.encode(), "sha256")[:8].hex() for digest in digests.split(_AND))
         return f"{kind}:{_AND.join(keyed)}" if colon else kind
 
-    def without_digest(self) -> str:
-        """Return the fingerprint of a split that is not stable, in the form that depends on no record."""
-        return UNCHECKED_CONTENT if self.fingerprint.startswith(CONTENT) else UNCHECKED
+
+def is_stable(fingerprint: str) -> bool:
+    """Whether a fingerprint is of the kind ``STABLE``."""
+    return fingerprint.partition(":")[0] == STABLE
+
+
+def identifier_relations(fingerprint: str, others: Iterable[str]) -> set[identifier_samples.Relation]:
+    """Compare a stable fingerprint's sample with those of other stable ones."""
+    sample = fingerprint.partition(":")[2]
+    return {identifier_samples.compare(sample, other.partition(":")[2]) for other in others if sample}
 
 
 def has_same_test_set(first: str, second: str) -> bool:
@@ -78,9 +93,10 @@ active_recording: contextvars.ContextVar[Recording | None] = contextvars.Context
 
 
 @contextlib.contextmanager
-def record() -> Iterator[Recording]:
-    """Take the fingerprint of the data that the enclosed code reads."""
-    recording = Recording()
+def record(key: Callable[[], bytes] | None = None) -> Iterator[Recording]:
+    """Take the fingerprint of the data that the enclosed code reads; by default with an enclosing recording's key."""
+    enclosing = active_recording.get()
+    recording = Recording(key=key or (enclosing.key if enclosing else None))
     token = active_recording.set(recording)
     try:
         yield recording
@@ -88,11 +104,17 @@ def record() -> Iterator[Recording]:
         active_recording.reset(token)
 
 
-def note(identities: Identities) -> None:
+def note(identities: Identities, *, is_sampled: bool) -> None:
     """Record that a dataset was split by these identities; the order of the examples does not matter."""
-    if (recording := active_recording.get()) and identities.kind != POSITION:
-        total = f"{len(identities.hashes_N)} {identities.hashes_N.sum()}"
-        recording.fingerprint = STABLE if identities.kind == STABLE else f"{CONTENT}:{total}"
+    recording = active_recording.get()
+    if not recording or identities.kind == POSITION:
+        return
+    if identities.kind == CONTENT:
+        recording.fingerprint = f"{CONTENT}:{len(identities.hashes_N)} {identities.hashes_N.sum()}"
+    elif is_sampled and recording.key:
+        recording.fingerprint = f"{STABLE}:{identifier_samples.take(identities.examples(), recording.key())}"
+    else:
+        recording.fingerprint = STABLE
 
 
 def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_]) -> None:

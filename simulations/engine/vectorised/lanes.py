@@ -119,7 +119,7 @@ class ExampleCache:
     def _read(self, site: Site, seed: int, number: int) -> Examples:
         any_round: Any = _AnyRound()
         site = dataclasses.replace(site, round=any_round, state=site_state.unavailable(is_private=False))
-        recorder = fingerprints.record() if site.data_dir is not None else contextlib.nullcontext()
+        recorder = fingerprints.record(bytes) if site.data_dir is not None else contextlib.nullcontext()
         with data_warnings.collect() as warnings:
             try:
                 with recorder as recording, site_hooks.entered(site):
@@ -143,7 +143,7 @@ class ExampleCache:
         inputs, targets = (tensor.to(self._device) for tensor in dtypes.converted(self._task, dataset).tensors)
         if self._is_channels_last and inputs.dim() == 4:
             inputs = channels_last(inputs)
-        fingerprint = recording.keyed(b"") if recording and recording.fingerprint else ""
+        fingerprint = recording.to_send(self._task, site) if recording else ""
         return Examples(inputs, targets, tuple(warning.public for warning in warnings), fingerprint)
 
     def _depends_on_seed(self, site: Site, dataset: Any) -> bool:

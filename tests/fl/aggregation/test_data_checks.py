@@ -242,3 +242,34 @@ def test_new_training_examples_beside_a_marked_test_set_are_no_reason_to_warn(tm
     run(tmp_path / "first", data, holdout=holdout)
     write(tmp_path / "data", rows=80, change=marked)
     assert "warnings" not in ask(tmp_path / "later", data, model(tmp_path / "first"))
+
+
+def renamed(names):
+    return lambda frame: frame.assign(id=names(len(frame)))
+
+
+def with_visits(frame):
+    return pd.concat([frame, frame.assign(x0=frame.x0 + 10), frame.assign(x1=frame.x1 + 10)])
+
+
+@pytest.mark.parametrize(
+    ("rows", "change", "words"),
+    [
+        (600, renamed(lambda size: [f"new{row}" for row in range(size)]), "other identifiers"),
+        (300, renamed(lambda size: [f"a{size - 1 - row}" for row in range(size)]), "other identifiers"),
+        (300, lambda frame: frame.assign(id=frame.id + "x", x0=frame.x0 + 0.5), "cannot be matched"),
+        (900, lambda frame: frame.sort_values("x3"), None),
+        (300, with_visits, None),
+        (300, lambda frame: frame.assign(x0=frame.x0 + 0.5), None),
+        (300, lambda frame: frame.assign(id=frame.id.str.upper().replace("A7", "A8")), None),
+    ],
+)
+def test_regenerated_pseudonyms_are_told_from_other_changes(tmp_path, rows, change, words):
+    data, task = write(tmp_path / "data", rows=300, names="a"), {"group": "id"}
+    run(tmp_path / "first", data, task=task, round={"min_online": 1})
+    copy = shutil.copy(model(tmp_path / "first"), tmp_path / "7.safetensors")
+    data_checks.Lineage.of(model(tmp_path / "first")).save(copy)
+    write(tmp_path / "data", rows=rows, names="a", change=change)
+    found = ask(tmp_path / "later", data, copy, task=task).get("warnings", [])
+    assert [words in it and has_tag(it, Tag.OVERLAP) for it in found] == [True] * bool(words)
+    assert any(has_tag(it, Tag.UNKNOWN_DATA) for it in found) == (words == "cannot be matched")
