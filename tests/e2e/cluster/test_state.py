@@ -1,53 +1,34 @@
 """A site of the last release, whose state is in an emptyDir, is upgraded without losing any of it."""
 
-import io
 import json
 import os
 import subprocess
-import tarfile
-import tomllib
 
 import pytest
 import yaml
 
 from helm.tools import program
+from tests.support import old_release
 from tests.support.cluster import built
-from tests.support.cluster.kube import KUBECONFIG, ROOT, script
+from tests.support.cluster.kube import KUBECONFIG, ROOT
 from tests.support.cluster.releases import SITE_HOME
 from tests.support.cluster.sites import Fleet, helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
-RELEASED = "f28274a1"
 SITE = "moving"
 NAMESPACE = f"fl-system-{SITE}"
 DEPLOYMENT = "site-fl-site"
 CHART = ROOT / "helm/fl-site"
 
 
-def entry_points_layer(root):
-    """Return a layer with the entry points by which that release finds its commands."""
-    commands = tomllib.loads((root / "pyproject.toml").read_text())["project"]["entry-points"]["fl.commands"]
-    file = root / "entry_points.txt"
-    file.write_text("[fl.commands]\n" + "".join(f"{name} = {target}\n" for name, target in commands.items()))
-    file.chmod(0o644)
-    layer = io.BytesIO()
-    with tarfile.open(fileobj=layer, mode="w") as tar:
-        tar.add(file, f"{built.INSTALLED}/fedfleet-{built.VERSION}.dist-info/{file.name}")
-    return layer.getvalue()
-
-
 @pytest.fixture(scope="module")
 def released(kube, site_image, tmp_path_factory):
     """The last release's chart, and an image with its sources."""
     folder = tmp_path_factory.mktemp("released")
-    paths = ["helm/fl-site", "pyproject.toml", *built.PACKAGES]
-    archive = subprocess.run(["git", "archive", RELEASED, *paths], cwd=ROOT, capture_output=True, check=True)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    built.with_sources("site", folder, folder / "sources.tar")
-    digest = built._add_layer(folder / "sources.tar", entry_points_layer(folder), folder / "released.tar")
-    script("images.sh", str(folder / "released.tar"))
-    return folder / "helm/fl-site", f"localhost/fl-released@{digest}"
+    archive = subprocess.check_output(["git", "archive", old_release.COMMIT, "helm/fl-site"], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    return folder / "helm/fl-site", built.load_released("site", folder)
 
 
 @pytest.fixture

@@ -21,6 +21,7 @@ import tomllib
 from pathlib import Path
 
 from images import wheels
+from tests.support import old_release
 from tests.support.cluster.kube import CACHE, ROOT, script
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -77,8 +78,19 @@ def _normalised(requirement):
 
 
 def with_sources(name, root, target):
-    """Write the archive of an image that ``make`` has built, with the packages in another directory."""
-    _add_layer(BUILT / f"{name}.tar", _sources(root), target)
+    """Write the archive of an image that ``make`` has built, with another directory's packages. Returns its digest."""
+    return _add_layer(BUILT / f"{name}.tar", _sources(root), target)
+
+
+def load_released(name, folder, index=0):
+    """Put an image with the previous release's packages into a cluster, and return its name."""
+    if not (folder / "released").exists():
+        old_release.install(folder / "released")
+    archive = folder / f"released-{name}.tar"
+    digest = with_sources(name, next(folder.glob("released/lib/*/site-packages")), archive)
+    script("images.sh", str(archive), FEDFLEET_CLUSTER_INDEX=str(index))
+    archive.unlink()
+    return f"localhost/fl-{archive.stem}@{digest}"
 
 
 @functools.cache
@@ -93,7 +105,8 @@ def _sources(root=ROOT):
             assert compileall.compile_dir(copy, ddir=f"/{there}", quiet=1, invalidation_mode=unchecked)
             (copy / ".wh..wh..opq").touch()  # hides what lower layers have in this folder
             tar.add(copy, there, filter=_readable)
-        for metadata in root.glob("fedfleet-*.dist-info"):  # of a release whose commands are entry points
+        for metadata in root.glob("fedfleet-*.dist-info"):  # a release has its own version and entry points
+            tar.addfile(tarfile.TarInfo(f"{INSTALLED}/.wh.fedfleet-{VERSION}.dist-info"))
             tar.add(metadata, f"{INSTALLED}/{metadata.name}", filter=_readable)
     return layer.getvalue()
 
