@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any, Literal, cast
 
@@ -26,7 +26,7 @@ from fl import console
 from fl.arrays import F32, Layout
 from fl.config import unknown
 from fl.errors import ConfigError, RunError, StorageError
-from fl.flower import records, strategy_config
+from fl.flower import records, strategy_config, strategy_state
 from fl.flower.wire.messages import ensure_identity
 from fl.journal import checkpoint, events
 from fl.journal.event_log import Journal
@@ -65,10 +65,10 @@ class FlowerAggregator:
     def __init__(self, strategy: FlowerStrategy) -> None:
         ensure_identity()
         self.strategy = strategy
-        self._layers = [layer for _, layer in _nested_strategies(strategy)]
+        self._layers = [layer for _, layer in strategy_state.layers(strategy)]
         self._training = TrainingConfig()
         self._config: ConfigRecord | None = None
-        self._initial_values = _state_values(strategy)
+        self._initial_values = strategy_state.values(strategy)
         self._configured_round = 0
         self._overrides: dict[str, Any] = {}
         self._journal: Journal | None = None
@@ -97,7 +97,7 @@ class FlowerAggregator:
             model = stack.enter_context(checkpoint.open_model(journal))
             files = {name: stack.enter_context(file) for name, file in checkpoint.open_state(journal).items()}
             state = {name: file.vector_P for name, file in files.items()}
-            _restore_vectors(self.strategy, model.layout, state)
+            strategy_state.restore_vectors(self.strategy, model.layout, state)
             nodes = len(journal.state.round(number).opened[-1].cohort)
             with self._failing_the_run(number):
                 self._configure(records.encode_arrays(model.arrays()), nodes, number)
@@ -144,7 +144,7 @@ class FlowerAggregator:
         replies = [self._reply(i, layout, model_P, update, names) for i, update in enumerate(updates, start=1)]
         with self._failing_the_run(round), self._secret_noise():
             if self._configured_round != round:
-                _restore_vectors(self.strategy, layout, state)
+                strategy_state.restore_vectors(self.strategy, layout, state)
                 self._configure(records.encode_arrays(layout.split(model_P)), len(updates), round, is_sent=True)
             arrays, _ = self.strategy.aggregate_train(round, replies)
         if arrays is None:
@@ -155,7 +155,7 @@ class FlowerAggregator:
         model = {name: np.asarray(array.numpy(), np.float32) for name, array in arrays.items()}
         if difference := layout.difference(Layout.of(model)):
             raise RunError(f"round {round}: the model of {type(self.strategy).__name__}: {difference}")
-        next_P = _flatten(model.values())
+        next_P = strategy_state.flatten(model.values())
         if isinstance(self.strategy, OPTIMISERS) and (found := find_running_statistics(layout, integers)):
             mean_P = np.zeros_like(model_P)
             for update, share in zip(updates, example_shares(updates), strict=True):
@@ -166,8 +166,9 @@ class FlowerAggregator:
         for name, array in layout.split(next_P).items() if integers else ():
             if name in integers:
                 np.rint(array, out=array)
-        self._save_values(round)
-        yield AggregatedBlock(0, next_P, _state_vectors(self.strategy, layout))
+        vectors = strategy_state.vectors(self.strategy, layout)
+        self._save_values(round, vectors)
+        yield AggregatedBlock(0, next_P, vectors)
 
     def _configure(self, model: ArrayRecord, nodes: int, number: int, *, is_sent: bool = False) -> None:
         """Call ``configure_train`` as Flower's loop does, with the same ``train_config`` in every round."""
@@ -201,10 +202,10 @@ class FlowerAggregator:
             self._config = strategy_config.initial_config(self._training)
         return self._config
 
-    def _save_values(self, number: int) -> None:
-        """Journal the numbers and texts that the strategy has changed since its construction."""
+    def _save_values(self, number: int, vector_keys: Collection[str]) -> None:
+        """Journal the numbers, texts and containers that the strategy has changed since its construction."""
         initial = {**self._initial_values, **_prefixed(strategy_config.initial_config(self._training))}
-        current = {**_state_values(self.strategy), **_prefixed(self._train_config())}
+        current = {**strategy_state.values(self.strategy, vector_keys), **_prefixed(self._train_config())}
         changed = {key: value for key, value in current.items() if initial.get(key) != value}
         changed.pop(_CONFIG + strategy_config.SERVER_ROUND, None)
         if changed and self._journal is not None:
@@ -215,7 +216,7 @@ class FlowerAggregator:
             if key.startswith(_CONFIG):
                 self._train_config()[key.removeprefix(_CONFIG)] = value
             else:
-                _set_attributes(self.strategy, {key: value})
+                strategy_state.restore_value(self.strategy, key, value)
 
     def _sampled(self) -> list[int]:
         """Return the cohort sizes for which the differential privacy wrappers calibrate their noise."""
@@ -291,7 +292,7 @@ def create(module: ModuleType, class_name: str, arguments: Mapping[str, Any]) ->
         strategy = cls(**created)
     except (TypeError, ValueError) as err:
         raise ConfigError(f"strategy {class_name}: {err}") from err
-    if any(isinstance(layer, _CLIENT_SIDE_CLIPPING) for _, layer in _nested_strategies(strategy)):
+    if any(isinstance(layer, _CLIENT_SIDE_CLIPPING) for _, layer in strategy_state.layers(strategy)):
         raise ConfigError(
             f"strategy {class_name}: configure_train sets 'clipping_norm', but no task clips, "
             "so the noise gives no privacy",
@@ -321,57 +322,3 @@ def _prefixed(config: ConfigRecord) -> dict[str, Any]:
 
 def _is_strategy(value: Any) -> bool:
     return isinstance(value, type) and issubclass(value, FlowerStrategy | Strategy) and not inspect.isabstract(value)
-
-
-def _nested_strategies(strategy: FlowerStrategy, prefix: str = "") -> Iterator[tuple[str, FlowerStrategy]]:
-    """Yield a strategy and those that it wraps, each with the prefix of its attributes' paths (``strategy.m_t``)."""
-    yield prefix, strategy
-    for name, value in vars(strategy).items():
-        if isinstance(value, FlowerStrategy) and prefix.count(".") < 8:  # a strategy may refer to its wrapper
-            yield from _nested_strategies(value, f"{prefix}{name}.")
-
-
-def _state_vectors(strategy: FlowerStrategy, layout: Layout) -> dict[str, F32]:
-    """Return the model-sized array state, such as FedOpt's moments, keyed by ``<path>.<dict or list>``."""
-    found: dict[str, F32] = {}
-    for path, value in _attributes(strategy):
-        parts = list(value.values()) if isinstance(value, dict) else value
-        if not (isinstance(parts, list) and parts and all(isinstance(part, np.ndarray) for part in parts)):
-            continue
-        vector = _flatten(parts)
-        if not path.endswith("current_arrays") and vector.size == layout.size:
-            found[f"{path}.{type(value).__name__}"] = vector
-    return found
-
-
-def _restore_vectors(strategy: FlowerStrategy, layout: Layout, state: Mapping[str, F32]) -> None:
-    """Restore what ``_state_vectors`` returned."""
-    for key, vector_P in state.items():
-        path, _, kind = key.rpartition(".")
-        arrays = {part: array.copy() for part, array in layout.split(vector_P).items()}
-        _set_attributes(strategy, {path: arrays if kind == "dict" else list(arrays.values())})
-
-
-def _state_values(strategy: FlowerStrategy) -> dict[str, Any]:
-    """Return the attributes that are numbers or texts, such as an adaptive clipping norm, by path."""
-    found = {path: value.item() if isinstance(value, np.generic) else value for path, value in _attributes(strategy)}
-    return {path: value for path, value in found.items() if isinstance(value, bool | int | float | str)}
-
-
-def _set_attributes(strategy: FlowerStrategy, saved: Mapping[str, Any]) -> None:
-    """Set attributes by path."""
-    owners = dict(_nested_strategies(strategy))
-    for path, value in saved.items():
-        prefix, dot, name = path.rpartition(".")
-        setattr(owners[prefix + dot], name, value)
-
-
-def _flatten(parts: Iterable[Any]) -> F32:
-    """Concatenate arrays into one float32 vector."""
-    return np.concatenate([np.asarray(part, np.float32).reshape(-1) for part in parts])
-
-
-def _attributes(strategy: FlowerStrategy) -> list[tuple[str, Any]]:
-    return [
-        (prefix + name, value) for prefix, owner in _nested_strategies(strategy) for name, value in vars(owner).items()
-    ]

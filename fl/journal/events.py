@@ -602,7 +602,7 @@ class RoundsDiscarded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StrategyStateSaved(Event):
-    """The numbers and texts in a Flower strategy's state after a round; valid once the round is committed."""
+    """The numbers, texts and containers of a Flower strategy after a round; valid once the round is committed."""
 
     round: int
     values: dict[str, Any]

@@ -135,6 +135,28 @@ def test_the_configuration_reaches_the_sites_also_after_a_resume(tmp_path, custo
     assert run(tmp_path / "resumed", config) == {3: expected[3]}
 
 
+def crash_in_round_3(directory, config):
+    with pytest.raises(Crash):
+        run(directory, config, crash_after=lambda event: isinstance(event, events.RoundOpened) and event.round == 3)
+
+
+def test_a_strategy_resumes_with_its_containers(tmp_path, custom):
+    lines = """\
+import numpy
+vars(self).setdefault("seen", {})[server_round] = [numpy.float32(0.5), ("a", {server_round})]
+config["local-epochs"] = 1 + sum(number for number, (_, (_, same)) in self.seen.items() if same == {number})"""
+    config = run_config(3, strategy=custom(lines))
+    crash_in_round_3(tmp_path / "run", config)
+    assert run(tmp_path / "run", config) == {3: {"epochs": 7}}
+
+
+def test_a_strategy_does_not_resume_without_a_container_that_cannot_be_saved(tmp_path, custom):
+    config = run_config(3, strategy=custom('vars(self).setdefault("grids", []).append(grid)'))
+    crash_in_round_3(tmp_path / "run", config)
+    with pytest.raises(RunError, match=r"cannot hold Custom\.grids"):
+        run(tmp_path / "run", config)
+
+
 @pytest.mark.parametrize(
     ("lines", "message"),
     [
