@@ -193,6 +193,12 @@ class BuiltInLoop(Loop):
                 hint = "lower its batch_size, or leave drop_last out"
                 raise TaskError("the DataLoader yields no batch", hint=hint, public=True)
             epoch += drawn
+        is_ordered = not (data.draw or (data.is_shuffled and data.groups is None))
+        if is_ordered and len(epoch) > (training.max_batches or len(epoch)):  # otherwise the later rows never count
+            import torch
+
+            start = int(torch.randint(len(epoch), (), generator=order))
+            epoch = epoch[start:] + epoch[:start]
         return epoch[: training.max_batches]
 
     def _finish(self) -> dict[str, float]:

@@ -294,3 +294,9 @@ def test_a_helper_named_collate_does_not_form_batches():
 def test_a_site_refuses_a_private_run_before_its_first_round(task, reason):
     request = Initialise(protects="record").request(round=0, attempt=1, seed=1)
     assert reason in Worker(task, CPU, SITE, policy=OPEN).answer(request, None).failure.reason
+
+
+def test_shortened_epochs_of_an_unshuffled_loader_reach_all_its_rows():
+    training = dataclasses.replace(CPU, epochs=30, max_batches=1)
+    _, seen = drawn(lambda task: trained(task, training), batch_size=4)
+    assert {row for batch in seen for row in batch} == set(range(13))
