@@ -95,6 +95,8 @@ def check(
         aliases = filter(None, (config.model, config.warm_start, config.baseline))
         current = (find_alias(session, alias, project=project) for alias in aliases)
         models = {alias.name: plan.load_model(session, context.home, alias.model) for alias in current if alias}
+    if missing := config.missing_alias(models.get):
+        warnings.append(f"{missing}, so an execution would fail now")
     if config.model and gate:
         run = _monitored_run(models.get(config.model), config.model, gate, warnings)
     if run is not None:

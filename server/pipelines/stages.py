@@ -61,6 +61,8 @@ class Stages:
         query = select(StageRun, Run).join(Run).where(StageRun.execution == execution.id, StageRun.is_awaited)
         awaited = self._session.execute(query.order_by(Run.number)).all()
         if not execution.stage:
+            if missing := self._config.missing_alias(self._alias):
+                raise ConfigError(missing, hint="correct or remove the key, or create the alias with fl model promote")
             self._enter(self._config.stages[0])
         elif not awaited:
             start = {"data_check": self._start_data_check, "train": self._start_training, "gate": self._start_gate}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
 from fl.config import check_range, check_site_name, dotted, key_matching, keys_of, load, located, names, to_dict
@@ -109,13 +109,14 @@ class PipelineConfig:
     """Queue priority of the pipeline's runs; higher values start first within the project."""
 
     warm_start: str | None = None
-    """Alias of the model that training starts from. It is ignored while the alias does not exist."""
+    """Alias of the model that training starts from. It must exist, unless it is also ``promote``."""
 
     gate: dict[str, Any] | None = None
     """Thresholds that the model must meet: the path of a gate file, or its tables inline."""
 
     against: str | None = None
-    """Alias of the baseline model for the gate's ``[against]`` table. Unset: the alias in ``promote``."""
+    """Alias of the baseline model for the gate's ``[against]`` table. Unset: the alias in ``promote``. Any other
+    alias must exist."""
 
     promote: str | None = None
     """The alias to point at the trained model if it passes the gate."""
@@ -174,6 +175,13 @@ class PipelineConfig:
     def baseline(self) -> str | None:
         """The alias that the gate's ``[against]`` table compares with."""
         return self.against or self.promote
+
+    def missing_alias(self, exists: Callable[[str], object]) -> str:
+        """Describe a needed alias that is missing. That of ``promote`` may be, before its first model."""
+        for key, alias in (("against", self.against), ("warm_start", self.warm_start)):
+            if alias and alias != self.promote and not exists(alias):
+                return f"{key} names the alias {alias}, which does not exist"
+        return ""
 
     @property
     def stages(self) -> tuple[str, ...]:

@@ -60,6 +60,14 @@ def test_a_pipeline_retrains_from_its_alias_only_after_the_data_has_grown(centre
     assert [centre.execute().state, centre.execute(force=True).state] == ["skipped", "succeeded"]
 
 
+@pytest.mark.parametrize("key", ["against", "warm_start"])
+def test_a_mistyped_alias_fails_the_execution_before_any_run(centre, key):
+    centre.apply(**FULL, **{key: "prodution"})
+    failed = centre.execute()
+    assert (failed.state, stages_of(failed), centre.alias()) == ("failed", [], None)
+    assert f"{key} names the alias prodution, which does not exist" in failed.reason
+
+
 def test_a_worse_model_of_another_architecture_is_rejected_and_not_trained_again(centre):
     centre.apply(**FULL)
     centre.execute()
