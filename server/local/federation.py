@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import os
 import shutil
 import time
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
 
 MAX_SITES = 256
 _PARTITION = f"{state_directory.PLACEHOLDER}/data"
+_PARTITION_FILES = "partition.json"
 READY_WITHIN_S = supervisor.READY_WITHIN_S
 _SITE_MODULES = (
     "edge.site",
@@ -285,6 +287,8 @@ class LocalFederation:
         if self.config.data is not None and self._has_shards:  # while the processes start
             directories = [self._site_home(name) / "data" for name in names]
             self._examples = shards.write(self.config.data, directories)
+            for data in directories:
+                write_atomic(data.with_name(_PARTITION_FILES), json.dumps(_files_below(data)))
             step("the data is partitioned among the sites")
         self._progress("starting SuperLink and the gateway", 1, 4)
         own_fork_server = not self.config.serverapps_share_imports
@@ -357,6 +361,7 @@ class LocalFederation:
             shutil.rmtree(home / earlier, ignore_errors=True)
         if not _has_own_files(home / "data"):
             shutil.rmtree(home / "data", ignore_errors=True)
+            (home / _PARTITION_FILES).unlink(missing_ok=True)
         opt_ins.open_site(home / "policy.toml")
         opt_ins.allow_serving(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
         opt_ins.allow_analyses(home / "policy.toml", self.config.analyses)
@@ -429,10 +434,17 @@ class LocalFederation:
         return self.home / "sites" / name
 
 
+def _files_below(directory: Path) -> list[str]:
+    """List a directory's files, without hidden ones such as a file manager's."""
+    return [str(path.relative_to(directory)) for path in directory.rglob("[!.]*") if path.is_file()]
+
+
 def _has_own_files(data: Path) -> bool:
-    """Whether a site's ``data/`` has files, and the last start did not write a partition there."""
+    """Whether a site's ``data/`` has files that are not of the partition that an earlier start wrote."""
     if not (data.is_dir() and any(data.iterdir())):
         return False
+    with contextlib.suppress(OSError, ValueError):  # a start may have ended before it listed them
+        return not set(_files_below(data)) <= set(json.loads(data.with_name(_PARTITION_FILES).read_bytes()))
     try:
         return read_toml(data.with_name("site.toml")).get("data_dir") not in (_PARTITION, str(data))
     except ConfigError:

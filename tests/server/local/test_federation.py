@@ -51,9 +51,13 @@ def test_a_standalone_centre_is_not_replaced(tmp_path):
     assert {path: path.read_bytes() for path in before} == before
 
 
-def test_a_partition_does_not_replace_files_that_a_user_put_into_a_site(tmp_path):
+@pytest.mark.parametrize("has_partition", [False, True])
+def test_a_partition_does_not_replace_files_that_a_user_put_into_a_site(tmp_path, has_partition):
     (own := tmp_path / "sites/site-1/data/own.csv").parent.mkdir(parents=True)
     own.write_text("x\n1\n")
+    if has_partition:
+        own.parent.with_name("site.toml").write_text(f'data_dir = "{own.parent}"')
+        own.parent.with_name("partition.json").write_text('["digits.npz"]')
     config = federation.FederationConfig(home=tmp_path, sites=1, data=shards.ShardsConfig(task="digits"))
     with pytest.raises(BusyError, match="has files that fl up did not write"):
         federation.LocalFederation(config, say=print).__enter__()
