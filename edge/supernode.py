@@ -97,5 +97,5 @@ def environment(home: Home, site: SiteFile) -> dict[str, str]:
 
 def runner_environment(home: Home, site: SiteFile) -> dict[str, str]:
     """Return those of the runner, which its tasks inherit unless they have pods."""
-    variables = environment(home, site)
+    variables = environment(home, site) | task_variables.FIXED_HASHES
     return variables if site.pods else task_variables.select(variables, site.code_variables)

@@ -17,6 +17,7 @@ from pathlib import Path
 from fl.errors import ConfigError
 from fl.flower import launchers
 from fl.flower.wire import task_token
+from fl.system.current_task.task_variables import FIXED_HASHES
 from fl.system.files import write_atomic
 from fl.system.network import ports
 from fl.system.processes import fork_server, supervision
@@ -38,9 +39,6 @@ SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "httpcore")
 """Modules that the fork server preloads for ServerApps."""
 DATABASE = "state.db"
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
-
-FIXED_HASHES = {"PYTHONHASHSEED": "0"}
-"""Gives sets of strings the same order in every ServerApp process, which the replay of a Flower app relies on."""
 
 
 def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:

@@ -21,6 +21,10 @@ _SETTINGS = """
 _SECRET_NAME = re.compile(r"TOKEN(?!IZER)|SECRET|PASS|PWD|KEY|CRED|AUTH")
 _LOGIN_IN_ADDRESS = re.compile(r":[^/@]*@|//[^/]*@")
 
+FIXED_HASHES = {"PYTHONHASHSEED": "0"}
+"""Gives a set of strings one order in every process, so that sites agree on the columns or classes in one, and a Flower
+app replays."""
+
 
 def select(variables: Mapping[str, str], named: Iterable[str] = ()) -> dict[str, str]:
     """Return the settings of the system and the numerical libraries, and the variables that match a ``named`` pattern.

@@ -82,6 +82,7 @@ def test_a_pod_reports_progress_and_output_while_it_runs_and_survives_a_refused_
     assert (outcome.failure, outcome.raised) == ("", "")
     assert "\n".join(lines[:-1]) == "epoch one\nbar 40%\nepoch two"
     assert {"name": "PYTHONUNBUFFERED", "value": "1"} in cluster.created[0]["spec"]["containers"][0]["env"]
+    assert {"name": "PYTHONHASHSEED", "value": "0"} in cluster.created[0]["spec"]["containers"][0]["env"]
 
 
 @pytest.mark.parametrize("body", [{}, {"fraction": 7.0}, {"fraction": float("nan")}, {"fraction": "1", "output": 5}])

@@ -16,6 +16,7 @@ from typing import Any
 from edge.runner.executors.pods import patch
 from edge.runner.executors.pods.config import PodConfig
 from edge.runner.executors.pods.datasets import Mount, mounts_for
+from fl.system.current_task.task_variables import FIXED_HASHES
 from fl.system.gpu import assigned_gpu
 
 MANAGED_BY = "fedfleet-runner"
@@ -179,7 +180,9 @@ def _container(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount
         "imagePullPolicy": config.image_pull_policy,
         "command": ["python", "-m", "edge.runner.pod_agent"],
         "args": ["--address", parameters.address, "--secrets", SECRET_DIRECTORY, "--work", WORK_DIRECTORY],
-        "env": [{"name": name, "value": value} for name, value in (own | quiet | dict(config.env)).items()],
+        "env": [
+            {"name": name, "value": value} for name, value in (own | quiet | FIXED_HASHES | dict(config.env)).items()
+        ],
         "resources": resources,
         "securityContext": {
             "allowPrivilegeEscalation": False,
