@@ -64,7 +64,10 @@ def read_figures(path: Path) -> list[str]:
         omitted = (*NOT_FROM_RECORDS, *PROBLEMS)  # the last are texts
         found += [item for item in json.loads(record.get("report", "{}")).items() if item[0] not in omitted]
         fingerprint, _ = records.read_data(record)
-        found += [("data checksum", fingerprint if ":" in fingerprint else None), ("metric sums", dict(sums) or None)]
+        found += [
+            ("data checksum", fingerprint if {":", "~"} & set(fingerprint) else None),
+            ("metric sums", dict(sums) or None),
+        ]
     return [f"{_LABELS.get(name, name)} = {value}" for name, value in found if value is not None]
 
 

@@ -31,10 +31,12 @@ from fl.tasks.data.fingerprints import (
     UNCHECKED,
     UNCHECKED_CONTENT,
     has_same_test_set,
-    identifier_relations,
+    has_sample,
     is_stable,
+    relations,
+    without_sample,
 )
-from fl.tasks.data.identifier_samples import Relation
+from fl.tasks.data.identity_samples import Relation
 from fl.tasks.weights import adapters, weight_files
 
 HEADER = "fedfleet.split"
@@ -63,6 +65,11 @@ _UNRELATED = with_tag(
     "the identifiers cannot be matched with those of training, because all examples, the settings for reading them "
     f"or the site's key are new; pseudonyms may have been regenerated, {OVERLAP}; "
     "if they were not, a gate passes with assume_unchanged_data",
+    Tag.UNKNOWN_DATA,
+)
+_REHASHED = with_tag(
+    "many examples have other inputs than in training, as when a column is recomputed, or all of them or the settings "
+    f"for reading them are new, {OVERLAP}; {REMEDY}; if no input was changed, a gate passes with assume_unchanged_data",
     Tag.UNKNOWN_DATA,
 )
 BY_POSITION = (
@@ -196,7 +203,7 @@ class Lineage:
     """For each site that trained: every split that it used, followed by the ``source_of`` that run."""
 
     samples: dict[str, dict[str, list[str]]] = dataclasses.field(default_factory=dict)
-    """The stable fingerprints that have a sample of identifiers, by site and dataset."""
+    """The fingerprints that have a sample of identities, by site and dataset."""
 
     @classmethod
     def of(cls, model: Path) -> Lineage:
@@ -223,8 +230,8 @@ class Lineage:
                 source = source_of(load_config(journal))
                 for site in trained:
                     found = state.fingerprints.get(site, [])
-                    lineage._add({site: [fingerprint for fingerprint in found if not is_stable(fingerprint)]})
-                    lineage._add_samples(site, source[0], list(filter(is_stable, found)))
+                    lineage._add({site: [without_sample(it) for it in found if not is_stable(it)]})
+                    lineage._add_samples(site, source[0], list(filter(has_sample, found)))
                     if state.split:
                         lineage._add_splits(site, [[state.split, *source]])
                 if state.initialised is None or state.initialised.built_by:
@@ -251,7 +258,11 @@ class Lineage:
         for trained, trained_dataset, trained_keys in self.splits.get(site, ()):
             if trained_dataset != dataset or not may_overlap(trained, method):
                 continue
-            is_same_data = trained_keys == keys if is_stable(fingerprint) else fingerprint in self.fingerprints[site]
+            is_same_data = (
+                trained_keys == keys
+                if is_stable(fingerprint)
+                else without_sample(fingerprint) in self.fingerprints[site]
+            )
             if is_same_data and parse_split(trained)[0] == parse_split(method)[0]:
                 raise RunError(
                     f"{site}: the model was trained with the split {trained}, "
@@ -295,11 +306,11 @@ def split_warning(
     if POSITION_FINGERPRINT in seen and method != POSITION:
         return f"the site split its examples by position in earlier training, {OVERLAP}"
     samples = lineage.samples.get(site, {}) if lineage else {}
-    own_samples = [*samples.get(dataset, ()), *filter(is_stable, earlier)]
+    own_samples = [*samples.get(dataset, ()), *filter(has_sample, earlier)]
     if is_stable(fingerprint):
-        if Relation.REPLACED in identifier_relations(fingerprint, itertools.chain(own_samples, *samples.values())):
+        if Relation.REPLACED in relations(fingerprint, itertools.chain(own_samples, *samples.values())):
             return _REPLACED
-    elif own_samples and not fingerprint.startswith(MARKED):
+    elif any(map(is_stable, own_samples)) and not fingerprint.startswith(MARKED):
         return f"examples were split by their identifiers in training, but are not now, {OVERLAP}; {REMEDY}"
     seen = {other for other in seen if not is_stable(other)} - {POSITION_FINGERPRINT}
     has_digest = fingerprint not in (UNCHECKED, UNCHECKED_CONTENT)
@@ -310,10 +321,11 @@ def split_warning(
                 "check that no training example has been moved into the test set"
             )
         if fingerprint.startswith(CONTENT):
-            return f"the data has changed since training; {_CORRECTIONS}"
+            is_rehashed = relations(fingerprint, own_samples) - {Relation.SAME}
+            return _REHASHED if is_rehashed else f"the data has changed since training; {_CORRECTIONS}"
         return f"the data has changed since training and the split is not stable, {OVERLAP}; {_UNSTABLE_REMEDY}"
     if is_stable(fingerprint):
-        return _UNRELATED if Relation.UNRELATED in identifier_relations(fingerprint, own_samples) else ""
+        return _UNRELATED if Relation.UNRELATED in relations(fingerprint, own_samples) else ""
     may_have_trained = lineage is not None and (inherited is not None or not lineage.is_complete)
     is_unchanged = has_digest and any(has_same_test_set(fingerprint, other) for other in inherited or ())
     if not may_have_trained or is_unchanged:

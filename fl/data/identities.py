@@ -41,10 +41,11 @@ _WHOLE_NUMBER = re.compile(r"0*([0-9]+)(?:\.0*)?")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Examples:
-    """Hashes of each example's identifier and of its inputs, by which it is recognised under another identifier."""
+    """Each example's identity, and hashes by which it is recognised under another identity."""
 
-    identifiers_N: U64
-    contents_N: U64
+    identities_N: U64
+    contents: Sequence[U64]
+    """One or two hashes of each example: of its inputs if it has an identifier, and otherwise of each half of them."""
     reading: str = ""
     """The run file's settings that affect either hash, or which examples there are."""
 
@@ -58,12 +59,12 @@ class Identities:
     kind: Literal["stable", "content", "position"]
     """Their source: a permanent identifier, the content (which a correction changes), or a running number."""
 
-    recognise: Callable[[], tuple[U64, str]] | None = None
-    """With identifiers: returns ``contents_N`` and ``reading`` of ``Examples``. Custom tasks' inputs are not known."""
+    recognise: Callable[[], tuple[Sequence[U64], str]] | None = None
+    """Returns ``contents`` and ``reading`` of ``Examples``. A custom task has none."""
 
     def examples(self) -> Examples:
-        """Return the examples, with their identifiers as their content if that is not known."""
-        return Examples(self.hashes_N, *(self.recognise() if self.recognise else (self.hashes_N, "")))
+        """Return the examples, with their identities as their content if that is not known."""
+        return Examples(self.hashes_N, *(self.recognise() if self.recognise else ([self.hashes_N], "")))
 
 
 def of_keys(keys: npt.NDArray[Any] | Sequence[Any]) -> Identities:

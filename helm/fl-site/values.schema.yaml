@@ -88,7 +88,7 @@ properties:
     type: object
     description: Where tasks run.
     properties:
-      mode: {type: string, enum: [pod, warm], default: pod, description: "`pod`: each task in a pod of the namespace for tasks. `warm`: in processes of the site's own pod, which then needs an image with torch, the GPU and the data, and where task code can access the site's keys."}
+      mode: {type: string, enum: [pod, warm], default: pod, description: "`pod`: each task in a pod of the namespace for tasks. `warm`: in processes of the site's own pod, which then needs an image with torch, the GPU and the data, and where only the kernel's confinement keeps task code from the site's keys."}
       allowWithoutRbac: {type: boolean, default: false, description: "Allow a cluster with RBAC disabled, as in a default MicroK8s. Every pod, including task pods, then has full permissions."}
   tasks:
     type: object

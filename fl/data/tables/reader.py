@@ -84,7 +84,8 @@ class Reader:
         """Serialise what affects the rows and keys of a table, and the values of ``inputs``, except categories."""
         chosen = {"columns": list(inputs), "numbers": [name for name in inputs if name in self.numbers]}
         classes = self.listed.get(self.target or "")
-        return json.dumps(vars(self) | chosen | {"listed": classes, "access": None}, sort_keys=True, default=str)
+        text = json.dumps(vars(self) | chosen | {"listed": classes, "access": None}, default=str)
+        return json.dumps(json.loads(text), sort_keys=True)  # keys of different types have no order
 
     def open(self, path: Path, site: SiteTask | None = None, *, without: str | None = None) -> Table:
         """Read a table, skip the rows that the settings exclude, and check for a totals row.

@@ -491,20 +491,22 @@ class Images(Task):
             site_indices = site_indices[found.labels[site_indices] != BLANK]
         where = f"{directory}, where {found.others} were skipped" if found.skipped else directory
         groups = None if patient_ids is None else patient_ids[site_indices]
+        labelling = self.label_file, self.file_column, self.label_column, self.encoding
+        reading = repr((self.classes, self.group or None, self.frames, self.exclude, *labelling))
 
-        def recognise() -> tuple[identities.U64, str]:
+        def recognise() -> tuple[list[identities.U64], str]:
             hashes_N = identities.hash_files((found.files[index] for index in site_indices), only_end=True)
-            listing = self.classes, self.group, self.frames, self.exclude
-            return hashes_N, repr((*listing, self.label_file, self.file_column, self.label_column, self.encoding))
+            return [hashes_N], reading
 
         def identify() -> identities.Identities:
             if groups is not None and site.split_column(self.group):
                 return dataclasses.replace(identities.of_keys(groups), recognise=recognise)
             hashes_N = identities.hash_files(found.files[index] for index in site_indices)
             # Identical files are copies of one image, however many there are.
-            return identities.of_content(
+            by_content = identities.of_content(
                 hashes_N, found.labels[site_indices], private=self if site.secret else None, copies=len(site_indices)
             )
+            return dataclasses.replace(by_content, recognise=lambda: ([hashes_N], reading))
 
         is_test = None if found.is_test is None else found.is_test[site_indices]
         parts = shards.select(len(site_indices), site, part, where=where, groups=groups, keys=identify, is_test=is_test)

@@ -45,9 +45,8 @@ SHARD = "shard.parquet"
 class Tabular(TabularData):
     """A table at each site, such as a CSV, Parquet or Excel file: classification or regression by a small network.
 
-    A site's data is the one table in its data directory; a site without one takes its part of ``path``. Without a
-    ``scale``, each site standardises its columns with the mean and standard deviation of its own training rows, which
-    never leave the site.
+    A site's data is the one table in its data directory; a site without one takes its part of ``path``. By default,
+    columns are standardised with the statistics of all sites' training rows.
     """
 
     normalisation: Literal["batch"] | None = None

@@ -132,7 +132,7 @@ class TabularData(TableOptions):
     scale: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
     """The global mean and standard deviation of each numeric or date column, such as ``{ age = [54.2, 19.2] }``.
 
-    ``data.scale = "all"`` computes them. Without them, each site uses those of its own training rows.
+    By default the run computes them. With ``data.scale = "site"``, each site uses those of its own training rows.
     """
 
     shares: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -37,9 +38,9 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
 
     def select(categories: Mapping[str, Any]) -> dict[shards.Part, I64]:
         def identify() -> Identities:
-            if not key:
-                return _of_values(task, table, rows, site, categories)
-            return dataclasses.replace(of_group(table, key, rows), recognise=lambda: _contents(task, table, rows, site))
+            found = of_group(table, key, rows) if key else _of_values(task, table, rows, site, categories)
+            recognise = functools.partial(_contents, task, table, rows, site, None if key else categories)
+            return dataclasses.replace(found, recognise=recognise)
 
         return shards.select(len(rows), site, needed, where=table.path, groups=groups, keys=identify, is_test=is_test)
 
@@ -74,15 +75,27 @@ def of_group(table: tables.Table, column: str, rows: I64) -> Identities:
     return Identities(identities.of_keys(names).hashes_N[places], "stable")
 
 
-def _contents(task: TabularData, table: tables.Table, rows: I64, site: Site) -> tuple[U64, str]:
-    """See ``Identities.recognise``. A category counts by its text, because its index may change."""
+def _contents(
+    task: TabularData, table: tables.Table, rows: I64, site: Site, categories: Mapping[str, Any] | None
+) -> tuple[list[U64], str]:
+    """See ``Identities.recognise``. ``categories`` are those of ``_of_values``, or ``None`` for a group."""
     names = sorted(task.columns)
-    numbers = (task.read_column(table, name)[rows] for name in names if name not in task.categories)
-    hashes_N = identities.hash_columns(numbers, len(rows))
-    for name in sorted(task.categories):
-        texts, index = table.distinct(name)
-        hashes_N = identities.combine(hashes_N, identities.hash_texts(normalise(it or "") for it in texts)[index[rows]])
-    return hashes_N, f"{task._reader(site).settings(names)} {[task.feature(name) for name in sorted(task.dates)]}"
+    chosen = slice(None) if len(rows) == table.num_rows else rows
+
+    def hashes(columns: Sequence[str]) -> U64:
+        numbers = (task.read_column(table, name)[chosen] for name in columns if name not in task.categories)
+        hashes_N = identities.hash_columns(numbers, len(rows))
+        for name in filter(task.categories.__contains__, columns):  # by their texts, because an index may change
+            texts, index_N = table.distinct(name)
+            of_texts = identities.hash_texts(normalise(text or "") for text in texts)
+            hashes_N = identities.combine(hashes_N, of_texts[index_N[chosen]])
+        return hashes_N
+
+    reading = f"{task._reader(site).settings(names)} {[task.feature(name) for name in sorted(task.dates)]}"
+    if categories is None:
+        return [hashes(names)], reading
+    listed = [(name, list(values)) for name, values in sorted({**task.categories, **categories}.items())]
+    return [hashes(names[0::2]), hashes(names[1::2])], f"{reading} {listed} {task._has_target}"
 
 
 def _of_values(

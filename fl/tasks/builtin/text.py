@@ -89,7 +89,8 @@ class Text(Task):
 
     truncate: Literal["ends", "middle"] | None = None
     """Where a longer example is cut. ``ends``: at the start of the prompt, then at the end of the text. ``middle``, for
-    generation: first inside the longest messages or prompt columns. Unset: ``ends``, with a warning if much is lost."""
+    generation: first inside the longest messages or prompt columns. Unset: ``middle`` with ``prompt`` or ``chat``, and
+    otherwise ``ends``."""
 
     rank: Annotated[int, Range(at_least=1, at_most=1024)] = 8
     """The LoRA rank. The size of an update is proportional to it."""
@@ -107,7 +108,7 @@ class Text(Task):
 
     keep_head: bool | None = None
     """For classification: whether the head starts from those of the base model's weights that fit, which are then sent
-    to the centre. Unset: a site refuses the run if there are such weights."""
+    to the centre. Unset: true with ``run.send_base``; otherwise a site refuses the run if there are such weights."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"
     """The dtype of the frozen base model; ``bfloat16`` halves its memory. Trained parameters are always float32."""
@@ -434,15 +435,15 @@ class Text(Task):
 
     def _identities(self, table: tables.Table, rows: I64, site: Site) -> identities.Identities:
         """Identify rows for the split by their group, or by their prompt and text, ignoring whitespace."""
+        reader = self._reader(site)
+        reading = f"{reader.settings(reader.columns)} {self.text!r} {self.prompt!r} {self.chat}"
+        hashes = functools.cache(lambda: self.__hash_examples(table, rows))
         if key := site.split_column(self.group):
-            reader = self._reader(site)
-            reading = f"{reader.settings(reader.columns)} {self.text!r} {self.prompt!r} {self.chat}"
-            return dataclasses.replace(
-                of_group(table, key, rows), recognise=lambda: (self.__hash_examples(table, rows), reading)
-            )
-        hashes_N = self.__hash_examples(table, rows)
-        labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
-        return identities.of_content(hashes_N, labels_N, private=self if site.secret else None)
+            found = of_group(table, key, rows)
+        else:
+            labels_N = table.codes(self.target, self.classes)[rows] if self.classes else np.zeros(len(rows), np.int64)
+            found = identities.of_content(hashes(), labels_N, private=self if site.secret else None)
+        return dataclasses.replace(found, recognise=lambda: ([hashes()], reading))
 
     def __hash_examples(self, table: tables.Table, rows: I64) -> identities.U64:
         examples = self._examples(table, rows)

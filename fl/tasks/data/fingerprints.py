@@ -1,8 +1,8 @@
 """Fingerprints of a site's data, which show whether its split may have moved since training.
 
 A fingerprint is a kind and a digest of the whole dataset, such as ``position:9f2c…``. A deployed site keys the digest
-with a secret, so the centre learns only whether two are equal. The kind ``STABLE`` has a sample instead
-(``identifier_samples``), or nothing. ``fl.aggregation.data_checks`` compares fingerprints.
+with a secret, so the centre learns only whether two are equal. The kind ``STABLE`` has no digest. It and ``CONTENT``
+may be followed by ``~`` and one of the ``identity_samples``. ``fl.aggregation.data_checks`` compares fingerprints.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from fl.data.identities import Identities
 from fl.errors import TaskError
-from fl.tasks.data import identifier_samples
+from fl.tasks.data import identity_samples
 from fl.tasks.data.loading import loaders, uncounted
 from fl.tasks.user_code import code
 
@@ -45,7 +45,7 @@ UNCHECKED = "unchecked"
 UNCHECKED_CONTENT = "unchecked-content"
 """Like ``UNCHECKED``, but examples are identified by their content, so adding and deleting examples moves none."""
 
-_AND = "-"
+_AND, _SAMPLE = "-", "~"
 
 NUM_SAMPLED_EXAMPLES = 16
 """How many evenly spaced examples represent a dataset that loads them one by one."""
@@ -62,29 +62,44 @@ class Recording:
     def to_send(self, task: DataSource, site: Site, *, is_hidden: bool = False) -> str:
         """Return the form that may leave the site. With ``is_hidden``, it depends on no record."""
         assert self.key
-        kind, colon, digests = self.fingerprint.partition(":")
+        plain, mark, sample = self.fingerprint.partition(_SAMPLE)
+        kind, colon, digests = plain.partition(":")
         if kind == STABLE:
             return STABLE if is_hidden or task.has_stable_split(site) else self.fingerprint
         if is_hidden:
             return STABLE if task.has_stable_split(site) else UNCHECKED_CONTENT if kind == CONTENT else UNCHECKED
         keyed = (hmac.digest(self.key(), digest.encode(), "sha256")[:8].hex() for digest in digests.split(_AND))
-        return f"{kind}:{_AND.join(keyed)}" if colon else kind
+        return f"{kind}:{_AND.join(keyed)}{mark}{sample}" if colon else kind
+
+
+def without_sample(fingerprint: str) -> str:
+    """Return a fingerprint's kind, with its digest if it has one."""
+    return fingerprint.partition(_SAMPLE)[0]
+
+
+def has_sample(fingerprint: str) -> bool:
+    """Whether a fingerprint has a sample of identities."""
+    return _SAMPLE in fingerprint
 
 
 def is_stable(fingerprint: str) -> bool:
     """Whether a fingerprint is of the kind ``STABLE``."""
-    return fingerprint.partition(":")[0] == STABLE
+    return without_sample(fingerprint) == STABLE
 
 
-def identifier_relations(fingerprint: str, others: Iterable[str]) -> set[identifier_samples.Relation]:
-    """Compare a stable fingerprint's sample with those of other stable ones."""
-    sample = fingerprint.partition(":")[2]
-    return {identifier_samples.compare(sample, other.partition(":")[2]) for other in others if sample}
+def relations(fingerprint: str, others: Iterable[str]) -> set[identity_samples.Relation]:
+    """Compare a fingerprint's sample with those of the others of its kind, unless a digest shows the same data."""
+    plain, _, sample = fingerprint.partition(_SAMPLE)
+    return {
+        identity_samples.compare(sample, other_sample)
+        for other, _, other_sample in (it.partition(_SAMPLE) for it in others)
+        if sample and (other == STABLE if plain == STABLE else other not in (STABLE, plain))
+    }
 
 
 def has_same_test_set(first: str, second: str) -> bool:
     """Whether two keyed fingerprints show the same data, or at least the same marked test set."""
-    (kind, _, digests), (other_kind, _, others) = first.partition(":"), second.partition(":")
+    (kind, _, digests), (other_kind, _, others) = (without_sample(it).partition(":") for it in (first, second))
     pairs = zip(digests.split(_AND), others.split(_AND), strict=False)
     return kind == other_kind and any(digest == other for digest, other in pairs)
 
@@ -109,12 +124,10 @@ def note(identities: Identities, *, is_sampled: bool) -> None:
     recording = active_recording.get()
     if not recording or identities.kind == POSITION:
         return
-    if identities.kind == CONTENT:
-        recording.fingerprint = f"{CONTENT}:{len(identities.hashes_N)} {identities.hashes_N.sum()}"
-    elif is_sampled and recording.key:
-        recording.fingerprint = f"{STABLE}:{identifier_samples.take(identities.examples(), recording.key())}"
-    else:
-        recording.fingerprint = STABLE
+    total = f"{len(identities.hashes_N)} {identities.hashes_N.sum()}"
+    recording.fingerprint = STABLE if identities.kind == STABLE else f"{CONTENT}:{total}"
+    if is_sampled and recording.key:
+        recording.fingerprint += _SAMPLE + identity_samples.take(identities.examples(), recording.key())
 
 
 def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_]) -> None:

@@ -273,3 +273,21 @@ def test_regenerated_pseudonyms_are_told_from_other_changes(tmp_path, rows, chan
     found = ask(tmp_path / "later", data, copy, task=task).get("warnings", [])
     assert [words in it and has_tag(it, Tag.OVERLAP) for it in found] == [True] * bool(words)
     assert any(has_tag(it, Tag.UNKNOWN_DATA) for it in found) == (words == "cannot be matched")
+
+
+@pytest.mark.parametrize(
+    ("rows", "change", "is_reported"),
+    [
+        (300, lambda frame: frame.assign(x0=frame.x0 + 1), True),
+        (400, lambda frame: frame.assign(x1=frame.x1 + (frame.index % 3 > 0)), True),
+        (300, lambda frame: frame.assign(x0=frame.x0 + 1, x1=frame.x1 + 1), True),
+        (300, lambda frame: frame.assign(x0=frame.x0 + (frame.index == 7), ill=1 - frame.ill), False),
+        (900, lambda frame: frame[100:].sort_values("x3"), False),
+    ],
+)
+def test_a_recomputed_column_is_told_from_new_rows_and_single_corrections(tmp_path, rows, change, is_reported):
+    data = write(tmp_path / "data", rows=300, names="a")
+    run(tmp_path / "first", data, round={"min_online": 1})
+    write(tmp_path / "data", rows=rows, names="a", change=change)
+    (warning,) = ask(tmp_path / "later", data, model(tmp_path / "first"))["warnings"]
+    assert has_tag(warning, Tag.OVERLAP) == has_tag(warning, Tag.UNKNOWN_DATA) == is_reported

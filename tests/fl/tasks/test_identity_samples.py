@@ -1,4 +1,4 @@
-"""Samples of identifiers, and what the centre concludes from them."""
+"""Samples of identities, and what the centre concludes from them."""
 
 import numpy as np
 import pytest
@@ -11,12 +11,12 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.data import fingerprints
-from fl.tasks.data.identifier_samples import Relation, compare, take
+from fl.tasks.data.identity_samples import Relation, compare, take
 from fl.tasks.shards import divide
 
 
 def sample(identifiers, contents, key=b"k", reading=""):
-    return take(Examples(np.array(identifiers, np.uint64), np.array(contents, np.uint64), reading), key)
+    return take(Examples(np.array(identifiers, np.uint64), [np.array(contents, np.uint64)], reading), key)
 
 
 def recorded(read):
