@@ -154,8 +154,6 @@ def test_a_federation_is_upgraded_with_helm_during_a_secure_run_and_goes_back(ku
     centre.fl("server", "user", "add", "eve", "--role", "operator", "--out", "/tmp/eve.token")
     start = "cat > /tmp/run.toml; fl run start /tmp/run.toml --detach --json"
     run = json.loads(centre.execute("sh", "-ec", start, stdin=tomli_w.dumps(RUN)).stdout)["run"]
-    for site in sites:
-        site.fl_site("study", "approve", site.pending_study()["id"], "--accept-risk")
     continues()
     assert versions() == {"0.5.0"}
 
@@ -173,7 +171,7 @@ def test_a_federation_is_upgraded_with_helm_during_a_secure_run_and_goes_back(ku
         (site.directory / "fl-site-images.yaml").write_text(yaml.safe_dump(images))
         guide.run(site, 'helm package "$(fl fleet chart fl-site)"')
         guide.run(site, old_release.documented_step("site-chart"), VERSION=__version__)
-    continues()  # under the owners' earlier approvals
+    continues()
     assert versions() == {__version__}
     assert_extended(before)
     assert_undisturbed("upgraded")
