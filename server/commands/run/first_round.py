@@ -44,7 +44,7 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
 
         minimum = MIN_SITES
         if not hours:
-            console.warn(f"no site is enrolled; the run waits up to round.wait_s for the {MIN_SITES} that masks need")
+            console.warn(f"no site is enrolled, and a masked run needs {MIN_SITES}")
         least_s = untimed_deadline_s(config.round)
     opens_at_s = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
     opens_at_s = {site: opens_s for site, opens_s in opens_at_s.items() if opens_s > now_s}
