@@ -33,7 +33,7 @@ from fl.tasks.data.fingerprints import (
     has_same_test_set,
     has_sample,
     is_stable,
-    relations,
+    relation,
     without_sample,
 )
 from fl.tasks.data.identity_samples import Relation
@@ -61,15 +61,15 @@ _REPLACED = (
     f"examples have other identifiers than in training, as when pseudonyms are regenerated, {OVERLAP}; "
     "restore the identifiers, or train a new model"
 )
-_UNRELATED = with_tag(
-    "the identifiers cannot be matched with those of training, because all examples, the settings for reading them "
-    f"or the site's key are new; pseudonyms may have been regenerated, {OVERLAP}; "
-    "if they were not, a gate passes with assume_unchanged_data",
+_IF_NEW = "if only the examples, their settings or the site's key are new, a gate passes with assume_unchanged_data"
+_MAYBE_REPLACED = with_tag(
+    f"the identifiers cannot be matched with those of training, as when pseudonyms are regenerated, {OVERLAP}; "
+    + _IF_NEW,
     Tag.UNKNOWN_DATA,
 )
-_REHASHED = with_tag(
-    "many examples have other inputs than in training, as when a column is recomputed, or all of them or the settings "
-    f"for reading them are new, {OVERLAP}; {REMEDY}; if no input was changed, a gate passes with assume_unchanged_data",
+_REHASHED = f"many examples have other inputs than in training, as when a column is recomputed, {OVERLAP}; {REMEDY}"
+_MAYBE_REHASHED = with_tag(
+    f"the examples cannot be matched with those of training, as when a column is recomputed, {OVERLAP}; {_IF_NEW}",
     Tag.UNKNOWN_DATA,
 )
 BY_POSITION = (
@@ -308,7 +308,7 @@ def split_warning(
     samples = lineage.samples.get(site, {}) if lineage else {}
     own_samples = [*samples.get(dataset, ()), *filter(has_sample, earlier)]
     if is_stable(fingerprint):
-        if Relation.REPLACED in relations(fingerprint, itertools.chain(own_samples, *samples.values())):
+        if relation(fingerprint, itertools.chain(own_samples, *samples.values())) is Relation.REPLACED:
             return _REPLACED
     elif any(map(is_stable, own_samples)) and not fingerprint.startswith(MARKED):
         return f"examples were split by their identifiers in training, but are not now, {OVERLAP}; {REMEDY}"
@@ -321,11 +321,14 @@ def split_warning(
                 "check that no training example has been moved into the test set"
             )
         if fingerprint.startswith(CONTENT):
-            is_rehashed = relations(fingerprint, own_samples) - {Relation.SAME}
-            return _REHASHED if is_rehashed else f"the data has changed since training; {_CORRECTIONS}"
+            texts = {
+                Relation.SAME: f"the data has changed since training; {_CORRECTIONS}",
+                Relation.REPLACED: _REHASHED,
+            }
+            return texts.get(relation(fingerprint, own_samples), _MAYBE_REHASHED)
         return f"the data has changed since training and the split is not stable, {OVERLAP}; {_UNSTABLE_REMEDY}"
     if is_stable(fingerprint):
-        return _UNRELATED if Relation.UNRELATED in relations(fingerprint, own_samples) else ""
+        return "" if relation(fingerprint, own_samples) is Relation.SAME else _MAYBE_REPLACED
     may_have_trained = lineage is not None and (inherited is not None or not lineage.is_complete)
     is_unchanged = has_digest and any(has_same_test_set(fingerprint, other) for other in inherited or ())
     if not may_have_trained or is_unchanged:

@@ -87,14 +87,11 @@ def is_stable(fingerprint: str) -> bool:
     return without_sample(fingerprint) == STABLE
 
 
-def relations(fingerprint: str, others: Iterable[str]) -> set[identity_samples.Relation]:
-    """Compare a fingerprint's sample with those of the others of its kind, unless a digest shows the same data."""
-    plain, _, sample = fingerprint.partition(_SAMPLE)
-    return {
-        identity_samples.compare(sample, other_sample)
-        for other, _, other_sample in (it.partition(_SAMPLE) for it in others)
-        if sample and (other == STABLE if plain == STABLE else other not in (STABLE, plain))
-    }
+def relation(fingerprint: str, others: Iterable[str]) -> identity_samples.Relation:
+    """Compare a fingerprint's sample with those of the others of its kind."""
+    sample = fingerprint.partition(_SAMPLE)[2]
+    earlier = (other.partition(_SAMPLE)[2] for other in others if sample and is_stable(other) == is_stable(fingerprint))
+    return identity_samples.compare_all(sample, frozenset(earlier))
 
 
 def has_same_test_set(first: str, second: str) -> bool:

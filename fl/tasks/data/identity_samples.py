@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import base64
 import enum
+import functools
 import hmac
 import struct
 
@@ -24,6 +25,10 @@ from fl.data import identities
 from fl.data.identities import U64, Examples
 
 SIZE = 32
+MAX_COLLISIONS = 0.1
+"""If a larger share of the contents has several identities, an equal content does not mean the same example."""
+CERTAIN_MOVES = 12
+"""Chance gives this many moved places less than once in 10,000 comparisons, even with ``MAX_COLLISIONS``."""
 _READING = struct.Struct("2s")
 _PLACE = struct.Struct("2s2s1s")
 """The digests of an identity, of an example's content, and of that example's identity."""
@@ -35,6 +40,8 @@ class Relation(enum.Enum):
     SAME = enum.auto()
     REPLACED = enum.auto()
     """Examples have other identities than before."""
+    DOUBTFUL = enum.auto()
+    """They seem to, but new examples may equal earlier ones by chance."""
     UNRELATED = enum.auto()
     """No identity and no example remains, or the samples have different keys or settings."""
 
@@ -51,9 +58,9 @@ def take(examples: Examples, key: bytes) -> str:
     ordered_N = np.sort(identities_N)
     views = []
     for contents_N in examples.contents:
-        contents, owners = _with_one_identity(identities.combine(contents_N, seed), identities_N)
+        contents, owners = _distinctive(identities.combine(contents_N, seed), identities_N)
         if not len(contents):
-            contents = owners = ordered_N
+            contents = owners = np.sort(identities.combine(identities_N, seed))
         chosen_K = _successors(contents)
         views.append(list(zip(contents[chosen_K].tolist(), owners[chosen_K].tolist(), strict=True)))
     packed = []
@@ -72,21 +79,44 @@ def compare(first: str, second: str) -> Relation:
         return Relation.UNRELATED
     if one[: _READING.size] != other[: _READING.size]:
         return Relation.UNRELATED
+    has_moved = [before[2] != now[2] if before[1] == now[1] else None for before, now in pairs]
+    has_remained = [before[0] == now[0] for before, now in pairs]
+    if has_moved.count(True) >= CERTAIN_MOVES:
+        return Relation.REPLACED
     # A few corrections, such as merged patient records, move too few examples to matter.
-    for view in (pairs[0::2], pairs[1::2], pairs):
-        has_moved = [before[2] != now[2] for before, now in view if before[1] == now[1]]
-        if sum(has_moved) >= max(2, len(has_moved) / 4):
-            return Relation.REPLACED
-    has_remained = any(before[0] == now[0] or before[1:] == now[1:] for before, now in pairs)
-    return Relation.SAME if has_remained else Relation.UNRELATED
+    for view in (has_moved[0::2], has_moved[1::2], has_moved):
+        expected = max(len(view) - view.count(None), sum(has_remained) * len(view) / SIZE)
+        if view.count(True) >= max(3, expected / 4):
+            return Relation.DOUBTFUL
+    return Relation.SAME if any(has_remained) or False in has_moved else Relation.UNRELATED
 
 
-def _with_one_identity(contents_N: U64, identities_N: U64) -> tuple[U64, U64]:
-    """Return the sorted contents that occur under only one identity, and those identities."""
+@functools.lru_cache(maxsize=1024)  # every reply of a run has the same sample
+def compare_all(sample: str, earlier: frozenset[str]) -> Relation:
+    """Return a sample's worst relation to earlier ones.
+
+    Data that grows or rolls over may have nothing left of an early version. A chain of versions then relates them.
+    """
+    found = {other: compare(other, sample) for other in earlier}
+    for relation in (Relation.REPLACED, Relation.DOUBTFUL):
+        if relation in found.values():
+            return relation
+    related = [other for other in earlier if found[other] is Relation.SAME]
+    unrelated = earlier.difference(related)
+    for link in related:
+        reached = {other for other in unrelated if compare(other, link) is Relation.SAME}
+        related += reached
+        unrelated -= reached
+    return Relation.UNRELATED if unrelated else Relation.SAME
+
+
+def _distinctive(contents_N: U64, identities_N: U64) -> tuple[U64, U64]:
+    """Return the sorted contents that have only one identity, and those identities; none above ``MAX_COLLISIONS``."""
     order_N = np.argsort(contents_N)
     contents_N, identities_N = contents_N[order_N], identities_N[order_N]
     starts = np.flatnonzero(np.concatenate([[True], contents_N[1:] != contents_N[:-1]]))
-    starts = starts[np.minimum.reduceat(identities_N, starts) == np.maximum.reduceat(identities_N, starts)]
+    has_one = np.minimum.reduceat(identities_N, starts) == np.maximum.reduceat(identities_N, starts)
+    starts = starts[has_one & (has_one.mean() >= 1 - MAX_COLLISIONS)]
     return contents_N[starts], identities_N[starts]
 
 

@@ -11,7 +11,7 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.data import fingerprints
-from fl.tasks.data.identity_samples import Relation, compare, take
+from fl.tasks.data.identity_samples import Relation, compare, compare_all, take
 from fl.tasks.shards import divide
 
 
@@ -36,7 +36,26 @@ def test_replaced_identifiers_are_found_in_data_that_has_tripled_and_growth_alon
         key, rows = bytes([seed]), np.arange(3 * size)
         before = sample(rows[:size] // 2, rows[:size], key)
         assert compare(before, sample(rows // 2, rows, key)) is Relation.SAME
-        assert compare(before, sample(rows // 2 + 1, rows, key)) is Relation.REPLACED
+        assert compare(before, sample(rows[:size] // 2 + 1, rows[:size], key)) is Relation.REPLACED
+        assert compare(before, sample(rows // 2 + 1, rows, key)) in (Relation.REPLACED, Relation.DOUBTFUL)
+
+
+@pytest.mark.parametrize("values", [2, 400, 4000, 40_000])
+def test_examples_that_are_equal_by_chance_rarely_cause_doubt_and_never_certainty(values):
+    found = []
+    for seed in range(100):
+        key, ids, contents = bytes([seed]), np.arange(450), np.random.default_rng(seed).integers(values, size=450)
+        before = sample(ids[:300], contents[:300], key)
+        found += [compare(before, sample(ids[:300], contents[:300] + 1, key))]
+        found += [compare(before, sample(ids[150:], contents[150:], key))]
+    assert Relation.REPLACED not in found
+    assert found.count(Relation.SAME) >= 190
+
+
+def test_a_chain_of_versions_relates_data_that_has_rolled_over():
+    first, *between, last = (sample(*[np.arange(start, start + 400)] * 2) for start in range(0, 1000, 200))
+    assert compare_all(last, frozenset([first, *between])) is Relation.SAME
+    assert compare_all(last, frozenset([first, between[-1]])) is Relation.UNRELATED
 
 
 def test_a_sample_has_one_form_and_shares_nothing_across_keys_or_settings():
