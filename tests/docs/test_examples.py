@@ -76,9 +76,10 @@ def test_no_example_warns_or_is_refused(path, tmp_path, own_imports):  # noqa: F
     example = shutil.copytree(path.parent, tmp_path / path.parent.name)
     for maker in example.glob("make_*.py"):
         subprocess.run([sys.executable, maker.name], cwd=example, check=True)
-    has_rounds = Scenario.from_file(example / path.name).config.kind.has_rounds
+    config = Scenario.from_file(example / path.name).config
+    rounds = 4 + (config.evaluation.patience or 0) if config.kind.has_rounds else None
     by_hospital = {"population.column": "hospital"} if example.name == "study" else {}
-    result = simulate(example / path.name, rounds=4 if has_rounds else None, overrides=by_hospital)
+    result = simulate(example / path.name, rounds=rounds, overrides=by_hospital)
     assert (result.status, result.warnings) == ("completed", [])
 
 
