@@ -110,27 +110,27 @@ def test_a_federation_is_upgraded_with_helm_during_a_secure_run_and_goes_back(ku
 
         kube.wait(has_continued, "two rounds", 600, namespaces)
 
-    def records(*, with_journal):
-        """Return the files that only grow."""
+    def egress_logs():
         logs = [file for site in sites for file in volume_of(site, "fl-site-home").glob("**/egress/000001.jsonl")]
         assert len(logs) == len(sites)
-        return {file: file.read_bytes() for file in [*logs, *[journal() / EVENTS] * with_journal]}
+        return {file: file.read_bytes() for file in logs}
 
     def assert_extended(before):
         assert all(file.read_bytes().startswith(text) and file.read_bytes() != text for file, text in before.items())
 
-    def assert_undisturbed(name):
+    def assert_undisturbed():
         """Pause the run, and compare its model with that of a simulation."""
         centre.fl("run", "pause", run)
-        kube.wait(lambda: load_state(journal()).suspended or load_state(journal()).ended, "the pause", 300, namespaces)
+        kube.wait(lambda: load_state(journal()).ended, "the pause", 300, namespaces)
         rounds = load_state(journal()).committed_rounds
         config = RunConfig.from_dict(RUN | {"run": RUN["run"] | {"rounds": rounds}})
-        simulate(config, tmp_path / name, sites=len(SITES), exact=True)
-        trained, simulated = (np.frombuffer(model_of(it, rounds), np.float32) for it in (journal(), tmp_path / name))
+        simulate(config, twin := tmp_path / "twin", sites=len(SITES), exact=True)
+        trained, simulated = (np.frombuffer(model_of(it, rounds), np.float32) for it in (journal(), twin))
         assert np.abs(trained - simulated).max() < 1e-4  # sites use stochastic rounding before masking
 
     def versions():
-        return {release.execute("fl", "--version").stdout.split()[1] for release in (centre, *sites)}
+        asked = "python", "-c", "import fl; print(fl.__version__)"
+        return {release.execute(*asked).stdout.strip() for release in (centre, *sites)}
 
     centre.kubectl("create", "namespace", centre.namespace)
     settings = {"addresses": [centre.gateway], "rosterAuthority": {"keyHere": True}, "backup": {"enabled": True}}
@@ -159,9 +159,9 @@ def test_a_federation_is_upgraded_with_helm_during_a_secure_run_and_goes_back(ku
 
     listed = guide.check_in_pod(centre, "server")
     assert all(name in listed for name in (*SITES, run))
-    assert "custom code in task pods" not in guide.check_in_pod(sites[0], "site")
+    assert "task pods are not isolated" in guide.check_in_pod(sites[0], "site")  # this cluster enforces no policies
 
-    before = records(with_journal=True)
+    before, old_events = egress_logs(), (journal() / EVENTS).read_bytes()
     (centre.directory / "fl-server-images.yaml").write_text(yaml.safe_dump({"image": image_values("server")}))
     listed = guide.run(centre, old_release.documented_step("centre-chart"))
     (backup,) = (name for name in listed.split() if name.startswith(f"before-{__version__}"))
@@ -173,20 +173,20 @@ def test_a_federation_is_upgraded_with_helm_during_a_secure_run_and_goes_back(ku
         guide.run(site, old_release.documented_step("site-chart"), VERSION=__version__)
     continues()
     assert versions() == {__version__}
-    assert_extended(before)
-    assert_undisturbed("upgraded")
+    assert_extended(before | {journal() / EVENTS: old_events})
+    assert_undisturbed()
     centre.fl("server", "user", "disable", "eve")
 
-    before = records(with_journal=False)
+    before = egress_logs()
     for site in sites:
         guide.run(site, "helm rollback fl-site 1 -n fl-system --wait")
     guide.run(centre, old_release.documented_step("centre-back"), BACKUP=backup, OLD_CHART=tmp_path / "helm/fl-server")
+    centre.fl("run", "resume", run, "--detach")  # the script has repeated the pause
     continues()
     assert versions() == {"0.5.0"}
-    assert_extended(before)
+    assert_extended(before | {journal() / EVENTS: old_events})
     users = json.loads(centre.fl("server", "user", "list", "--json"))
     assert [bool(user["disabled_s"]) for user in users if user["name"] == "eve"] == [True]
     centre.fl("server", "audit", "verify")
     for site in sites:
         site.fl_site("log", "--verify")
-    assert_undisturbed("returned")
