@@ -186,7 +186,7 @@ def _measure(
     """Add ``rounds`` rounds of one run to ``costs``."""
     shutil.copyfile(APP / "blocks.py", centre.directory / "blocks.py")
     config: dict[str, Any] = {
-        "run": {"name": "blocks", "rounds": rounds + 1, "keep_loaded": True},
+        "run": {"name": "blocks", "rounds": rounds + 1},
         "task": {"name": "blocks:Blocks", "megabytes": megabytes, "wait_s": wait_s},
         "round": {"min_online": sites},
     }

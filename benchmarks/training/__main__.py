@@ -61,16 +61,14 @@ def peers(quick: bool) -> Iterator[Row]:
     yield Row("peers_against_flare", ratio, "×", f"{times_s['flare']} s", f"{limit_s} s", "< 1", ratio < 1)
 
 
-def defaults(quick: bool) -> Iterator[Row]:
-    """Measure the waiting variant without ``idle_s``, in one turn."""
+def shared_gpu(quick: bool) -> Iterator[Row]:
+    """Measure the waiting variant in pods that free their GPU after each task, in one turn."""
     batches = 2 if quick else 30
     with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
         limit_s = baselines.limit(work).round_s
-        for place, pod_settings in (("host", None), ("pods", SHARED_GPU)):
-            with federation(work, pod_settings) as running:
-                for kind in TARGETS:
-                    round_s = running.round_s(is_secure=kind == "secure")
-                    yield _ratio(f"defaults_{kind}_{place}", round_s, limit_s)
+        with federation(work, SHARED_GPU) as running:
+            for kind in TARGETS:
+                yield _ratio(f"shared_gpu_{kind}", running.round_s(is_secure=kind == "secure"), limit_s)
 
 
 def script(quick: bool) -> Iterator[Row]:
@@ -138,4 +136,4 @@ def _ratio(name: str, round_s: Sample, limit_s: Sample, target: float | None = N
 
 
 if __name__ == "__main__":
-    main(str(__doc__), [waiting, computing, peers, defaults, script, memory])
+    main(str(__doc__), [waiting, computing, peers, shared_gpu, script, memory])
