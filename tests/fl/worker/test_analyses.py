@@ -89,8 +89,8 @@ POWERS = Powers()
 CURVE = {"time": "age", "event": "ill", "step": 10, "until": 100}
 BUILT_IN = {
     "glm": {"family": "gaussian", "target": "age", "columns": ["crp"], "group": ""},
-    "cox": {"time": "age", "event": "ill", "columns": ["crp"]},
-    "kaplan_meier": CURVE,
+    "cox": {"time": "age", "event": "ill", "columns": ["crp"], "group": ""},
+    "kaplan_meier": CURVE | {"group": ""},
     "gbdt": {"target": "ill", "classes": ["no", "yes"], "columns": ["age", "crp"]},
 }
 
