@@ -347,6 +347,8 @@ class Worker:
         if not recording or reply.failure or not (computes(job.request) and job.operation.uses_split):
             return reply
         fingerprint = recording.to_send(self.task, self.site, is_hidden=request_checks.hides_records(job))
+        if self.fingerprint_key and not self.fingerprint_key():  # without a secret, the centre could test guesses
+            fingerprint = fingerprints.without_sample(fingerprint)
         return dataclasses.replace(reply, fingerprint=fingerprint)
 
     def _with_warnings(self, job: WorkerJob, reply: Reply, warnings: list[data_warnings.DataWarning]) -> Reply:

@@ -291,3 +291,12 @@ def test_a_recomputed_column_is_told_from_new_rows_and_single_corrections(tmp_pa
     write(tmp_path / "data", rows=rows, names="a", change=change)
     (warning,) = ask(tmp_path / "later", data, model(tmp_path / "first"))["warnings"]
     assert has_tag(warning, Tag.OVERLAP) == is_reported
+
+
+@pytest.mark.parametrize("key", [b"", b"secret"])
+def test_a_deployed_site_sends_a_sample_only_under_a_secret(tmp_path, key):
+    def deployed(worker):
+        return dataclasses.replace(worker, fingerprint_key=lambda: key)
+
+    state = run(tmp_path / "first", write(tmp_path / "data"), task=SCALED, replace=deployed)
+    assert {"~" in fingerprint for fingerprint in state.fingerprints["a"]} == {bool(key)}
